@@ -1,4 +1,4 @@
-"""Writes the section "Commands" of docs/reference/commands.md, and the Tab key's table, from the command line itself.
+"""Generates the section "Commands" of docs/reference/commands.md, and the shell completion table, from the CLI.
 
     python -m tests.command_reference
 
@@ -29,7 +29,7 @@ _GENERATED: Final = re.compile(r"^## Commands\n.*?(?=^## Symbolic links\n)", re.
 #: The arguments that "Conventions" explains once, by their names and by their help.
 _KNOWN: Final = ("SERVER", "URL")
 _PLACE: Final = re.compile(r"(A (path|(file or )?directory) on a mount|keel://\S+), or (keel://\S+|a path on a mount)\.")
-#: Most commands have these options, so the page names the others.
+#: Most commands have this group of options, so the page lists only the commands that lack it.
 _USUAL: Final = "Connection"
 _COMMON: Final = "Common"
 _COMMON_FROM: Final = 3
@@ -43,7 +43,7 @@ def _command(root: Any, name: str) -> Any:
 
 
 _ROOT: Final = typer.main.get_command(make_app())
-#: Every command that does something, by its full name.
+#: Every leaf command, by its full name.
 COMMANDS: Final = {f"keelfs {name}": _command(_ROOT, name) for name, row in TABLE.items() if isinstance(row, CommandEntry)}
 
 
@@ -53,7 +53,7 @@ def options(name: str) -> set[str]:
 
 
 def _options(command: Any) -> list[Any]:
-    return [one for one in command.params if one.param_type_name == "option" and not one.hidden]
+    return [parameter for parameter in command.params if parameter.param_type_name == "option" and not parameter.hidden]
 
 
 def _text(help_text: str) -> str:
@@ -66,24 +66,24 @@ def _row(option: Any) -> str:
     default = "on" if default is True else ", ".join(default) if isinstance(default, list) else default
     remark = _REQUIRED if option.required else f" (default: {default})" if default else ""
     flags = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
-    listed = re.search(r"[a-z\d-]+(\|[a-z\d-]+)+", option.get_help_record(typer.Context(_ROOT))[0])
-    choices = ", ".join(f"`{choice}`" for choice in listed[0].split("|")) if listed else ""
+    match = re.search(r"[a-z\d-]+(\|[a-z\d-]+)+", option.get_help_record(typer.Context(_ROOT))[0])
+    choices = ", ".join(f"`{choice}`" for choice in match[0].split("|")) if match else ""
     meaning = _text(option.help) + (f" One of {choices}." if choices else "")
     return f"- {flags}{remark}: {meaning}"
 
 
 def _groups(command: Any) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Each heading of `--help`, with the rows of its options."""
-    own = [one for one in _options(command) if one.name not in ("admin_at", "as_json")]
-    order = list(dict.fromkeys(map(heading_of, own)))
-    for heading, group in groupby(sorted(own, key=lambda one: order.index(heading_of(one))), heading_of):
+    own_options = [option for option in _options(command) if option.name not in ("admin_at", "as_json")]
+    order = list(dict.fromkeys(map(heading_of, own_options)))
+    for heading, group in groupby(sorted(own_options, key=lambda option: order.index(heading_of(option))), heading_of):
         yield heading, tuple(map(_row, group))
 
 
 def _shared() -> dict[tuple[str, ...], str]:
-    """The groups of options that several commands have, and their headings. Of two with one heading, the first is shared."""
-    every = [group for command in COMMANDS.values() for group in _groups(command) if group[0] != "Options"]
-    repeated = {heading: rows for heading, rows in reversed(every) if every.count((heading, rows)) > 1}
+    """Map each option group that several commands have to its heading. If two groups have the same heading, the first wins."""
+    groups = [group for command in COMMANDS.values() for group in _groups(command) if group[0] != "Options"]
+    repeated = {heading: rows for heading, rows in reversed(groups) if groups.count((heading, rows)) > 1}
     return {rows: heading for heading, rows in sorted(repeated.items())}
 
 
@@ -92,8 +92,12 @@ def _anchor(heading: str) -> str:
 
 
 def _common() -> list[str]:
-    """The rows of the single options that several commands have. Of two with one name, the more frequent is common."""
-    rows = Counter(row for one in COMMANDS.values() for heading, group in _groups(one) if heading == "Options" for row in group)
+    """Return the rows of the ungrouped options that several commands have. If two have the same name, the more
+    frequent wins.
+    """
+    rows = Counter(
+        row for command in COMMANDS.values() for heading, group in _groups(command) if heading == "Options" for row in group
+    )
     repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_FROM and _REQUIRED not in row]
     return sorted({_name(row): row for row in repeated}.values())
 
@@ -101,22 +105,26 @@ def _common() -> list[str]:
 def _name(row: str) -> str:
     """The argument of a row, or the first long spelling of its option."""
     names = row.partition(": ")[0].split("`")[1::2]
-    return next((one for one in names if one.startswith("--")), names[0])
+    return next((name for name in names if name.startswith("--")), names[0])
 
 
 def _rows(command: Any, shared: dict[tuple[str, ...], str]) -> list[str]:
     """The rows of a command's arguments, and of its options outside the shared groups."""
-    arguments = {metavars.of_argument(one): one.help for one in command.params if one.param_type_name == "argument"}
-    told = [
+    arguments = {
+        metavars.of_argument(parameter): parameter.help
+        for parameter in command.params
+        if parameter.param_type_name == "argument"
+    }
+    argument_rows = [
         f"- `{word}`: {_text(text)}"
         for word, text in arguments.items()
         if text and word not in _KNOWN and not _PLACE.fullmatch(text)
     ]
-    return told + [row for _, group in _groups(command) if group not in shared for row in group]
+    return argument_rows + [row for _, group in _groups(command) if group not in shared for row in group]
 
 
 def _homes(shared: dict[tuple[str, ...], str], common: list[str]) -> dict[str, str]:
-    """For each row, the heading below which the page has it: that of shared options, or else its first command."""
+    """Map each row to the section that documents it: a section of shared options, or else the first command that has it."""
     homes = {row: name for name, command in reversed(COMMANDS.items()) for row in _rows(command, shared)}
     homes |= {row: f"{heading} options" for rows, heading in shared.items() for row in rows}
     return homes | dict.fromkeys(common, f"{_COMMON} options")
@@ -128,17 +136,17 @@ def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str
     usage = " ".join((*metavars.usage(command), *["[--json]"] * ("--json" in options(name))))
     # An example with one argument and no option only repeats the usage.
     has_example = len(command.epilog.split()) > len(name.split()) + 1
-    # A reader needs no link to learn the arguments and the required options.
-    own = [row for row in rows if homes[row] == name or _REQUIRED in row or not row.startswith("- `-")]
-    also = [f"[`{_name(row)}`]({_anchor(homes[row])})" for row in rows if row not in own]
-    also += [
+    # Arguments and required options are always shown inline, never behind a link.
+    inline_rows = [row for row in rows if homes[row] == name or _REQUIRED in row or not row.startswith("- `-")]
+    links = [f"[`{_name(row)}`]({_anchor(homes[row])})" for row in rows if row not in inline_rows]
+    links += [
         f"[{title.lower()}]({_anchor(f'{title} options')})" for title, group in groups if group in shared and title != _USUAL
     ]
     parts = (
         f"### {name}\n{f'`{usage}`: ' if usage else ''}{_text(command.help)}",
         has_example and f"```sh\n{command.epilog}\n```",
-        "\n".join(own),
-        also and f"Also: {', '.join(also)}.",
+        "\n".join(inline_rows),
+        links and f"Also: {', '.join(links)}.",
         notes and f"{_NOTES}\n{notes}",
     )
     return "\n\n".join(part for part in parts if part)
@@ -146,8 +154,10 @@ def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str
 
 def _named(commands: set[str]) -> str:
     """List commands. A group's name stands for all of its commands."""
-    whole = [name for name in TABLE if {one for one in COMMANDS if f"{one} ".startswith(f"keelfs {name} ")} <= commands]
-    return ", ".join(f"`{name}`" for name in whole if name.rpartition(" ")[0] not in whole)
+    covered = [
+        name for name in TABLE if {command for command in COMMANDS if f"{command} ".startswith(f"keelfs {name} ")} <= commands
+    ]
+    return ", ".join(f"`{name}`" for name in covered if name.rpartition(" ")[0] not in covered)
 
 
 def _shared_section(heading: str, rows: Iterable[str]) -> str:
@@ -165,8 +175,8 @@ def _shared_section(heading: str, rows: Iterable[str]) -> str:
 def page(old: str) -> str:
     """The page `old`, brought up to date."""
     (before,) = _GENERATED.findall(old)
-    found = re.findall(r"^### (keelfs [^\n]*)\n(.*?)(?=^###? |\Z)", before, re.MULTILINE | re.DOTALL)
-    notes = {name: text.partition(_NOTES)[2].strip() for name, text in found}
+    sections = re.findall(r"^### (keelfs [^\n]*)\n(.*?)(?=^###? |\Z)", before, re.MULTILINE | re.DOTALL)
+    notes = {name: text.partition(_NOTES)[2].strip() for name, text in sections}
     shared, common = _shared(), _common()
     homes = _homes(shared, common)
     index = [
@@ -184,7 +194,7 @@ def page(old: str) -> str:
 
 
 def _link(word: str) -> str:
-    """To a command, or to the first one of a group."""
+    """Return a Markdown link to a command, or to the first command of a group."""
     return f"[{word}]({_anchor(next(name for name in COMMANDS if name.split()[1] == word))})"
 
 
@@ -192,10 +202,10 @@ def completion_table() -> str:
     """The text of `completions.TABLE`."""
     users = defaultdict[str, list[str]](list)
     for name, command in COMMANDS.items():
-        for one in _options(command):
-            flags = [*one.opts[:-1], "/".join([one.opts[-1], *one.secondary_opts])]
-            choices = [item.value for item in one.shell_complete(typer.Context(command), "")]
-            traits = {trait: value for trait in ("is_flag", "multiple", "help") if (value := getattr(one, trait))}
+        for option in _options(command):
+            flags = [*option.opts[:-1], "/".join([option.opts[-1], *option.secondary_opts])]
+            choices = [item.value for item in option.shell_complete(typer.Context(command), "")]
+            traits = {trait: value for trait in ("is_flag", "multiple", "help") if (value := getattr(option, trait))}
             users[json.dumps({"flags": flags, "choices": choices, **traits})].append(name.removeprefix("keelfs "))
     return "".join(f"[{option}, {json.dumps(names)}]\n" for option, names in sorted(users.items()))
 

@@ -1,4 +1,4 @@
-"""For every test: time limits, signals as a program expects them, patience with slow machines; and real processes."""
+"""Settings and fixtures for all tests: time limits, default signal handling, tolerance of slow machines, and real clusters."""
 
 from __future__ import annotations
 
@@ -26,50 +26,52 @@ from tests.kit.needs import require
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.kit.real.zygote import REAL, zygote
 
-#: The time limit of a test that is marked `full` and names none. The others have the one of pyproject.toml.
+#: The time limit of a test that is marked `full` and sets no limit itself. Other tests get the limit in pyproject.toml.
 FULL_TIMEOUT_S: Final = 20 * 60
 
-# A shell that starts pytest in the background has it ignore SIGINT, and so would every program that a test starts.
+# A shell that starts pytest in the background makes it ignore SIGINT. Every program that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # the same under nohup
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup does the same with SIGHUP
     signal.signal(signal.SIGHUP, lambda *_: None)
 
 gc.set_threshold(20_000, 10, 10)
 
 os.environ.update(SUITE_SETTINGS)
 
-# Each cluster has a recovery key, and nothing ever deletes one from the home directory.
+# Each cluster writes a recovery key that is never deleted, so keep the keys out of the home directory.
 _RECOVERY_KEYS: Final = tempfile.TemporaryDirectory(prefix="keel-recovery-")
 os.environ["KEELFS_RECOVERY_DIR"] = _RECOVERY_KEYS.name
 
-# An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
+# A slow Hypothesis example indicates a busy machine rather than a bug. pytest's own time limit catches hangs.
 settings.register_profile("patient", settings(), derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 
 
 @pytest.fixture
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Process 2 has every capability and no other one has any, whoever runs the tests. Real processes are asked in
-    tests/system/fuse/test_fuse_privileges.py."""
+    """Pretend that process 2 has every capability and that other processes have none, regardless of who runs the tests.
+
+    tests/system/fuse/test_fuse_privileges.py tests the capabilities of real processes.
+    """
     monkeypatch.setattr("keelfs.client.files.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
 
 
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new leader in this process hardly waits for earlier sessions. Only for tests whose clients hold no exclusive lease."""
+    """Shorten a new leader's grace period in this process. Only for tests whose clients hold no exclusive lease."""
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)
 
 
 @pytest.fixture
 def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`-d` and `keelfs up` start the installed program, not a fork of the zygote."""
+    """Make `-d` and `keelfs up` start the installed program instead of forking the zygote."""
     monkeypatch.setenv(REAL, "1")
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _own_environment() -> Iterator[None]:
-    """A worker runs files in no fixed order, so one file's variables must not reach the next, even through cached settings."""
+    """Restore the environment and reset the cached settings after each file, because a worker runs files in no fixed order."""
     with mock.patch.dict(os.environ):
         yield
     if site := sys.modules.get("keelfs.config.settings"):
@@ -78,21 +80,21 @@ def _own_environment() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _lasting_leases() -> Iterator[None]:
-    """A stall of a busy machine must not make a client in this process return its leases as idle."""
+    """Keep clients in this process from returning their leases as idle when a busy machine stalls."""
     with mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600):
         yield
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _unchanged_core_limit() -> Iterator[None]:
-    """Using a key in this process would lower its hard limit for good, and with it that of the programs of later tests."""
+    """Keep the use of a key from permanently lowering the limit on core dumps, which later tests' programs would inherit."""
     with mock.patch("keelfs.objects.key_source.resource"):
         yield
 
 
 @pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
-    """Once a test has configured structlog, no record reaches the `caplog` of later tests."""
+    """Reset structlog after each test. If it stayed configured, no record would reach the `caplog` of later tests."""
     yield
     if structlog := sys.modules.get("structlog"):
         structlog.reset_defaults()
@@ -104,7 +106,10 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The programs that the tests start keep gRPC's fork handlers. Its core reads the variable at the first use."""
+    """Initialize gRPC and then unset its fork variable, so that programs started by tests keep gRPC's fork handlers.
+
+    gRPC's core reads the variable on first use.
+    """
     import grpc
 
     grpc.insecure_channel("127.0.0.1:1").close()
@@ -116,9 +121,9 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     selection.mark_unsampled(items)
     selection.deselect(config, items)
-    if hasattr(config, "workerinput"):  # of xdist
-        places = groups.places_of(map(selection.path_of, items))
-        items.sort(key=lambda item: places[selection.path_of(item)])
+    if hasattr(config, "workerinput"):  # this is an xdist worker
+        positions = groups.places_of(map(selection.path_of, items))
+        items.sort(key=lambda item: positions[selection.path_of(item)])
     for item in items:
         item.add_marker(pytest.mark.xdist_group(groups.group_of(selection.path_of(item), item.name)))
         if item.get_closest_marker("full") and not item.get_closest_marker("timeout"):
@@ -128,7 +133,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Modules and test items stay to the end. Searching them for cycles took a tenth of the tests' time."""
+    """Exclude modules and test items from garbage collection.
+
+    They live until the end of the run, and scanning them for cycles would take a tenth of the tests' time.
+    """
     gc.collect()
     gc.freeze()
 
@@ -150,13 +158,13 @@ def scratch() -> Iterator[Path]:
 
 @pytest.fixture
 def home(scratch: Path) -> Path:
-    """A folder of one test's own on that disk."""
+    """A private folder for one test, below `scratch`."""
     return Path(tempfile.mkdtemp(dir=scratch))
 
 
 @pytest.fixture(scope="module")
 def module_home(scratch: Path) -> Path:
-    """A folder there that the tests of a module share."""
+    """A folder below `scratch` that the tests of a module share."""
     return Path(tempfile.mkdtemp(dir=scratch))
 
 
@@ -171,7 +179,7 @@ def moto(scratch: Path) -> Iterator[int]:
 
 @pytest.fixture(scope="session")
 def emulators(scratch: Path) -> Iterator[object]:
-    """Those of the three clouds. A test that uses them has the marks in tests/kit/stores/emulators.py."""
+    """The emulators of the three clouds. A test that uses them needs the marks in tests/kit/stores/emulators.py."""
     from tests.kit.stores.emulators import Emulators
 
     with Emulators(Path(tempfile.mkdtemp(dir=scratch))) as running:
@@ -208,10 +216,10 @@ def here(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Path]:
 
 @pytest.fixture(scope="session", autouse=True)
 def ports_of_this_worker() -> None:
-    """Two workers could otherwise find the same port free, before either has started its server."""
+    """Give each xdist worker its own port range. Otherwise two could pick the same free port before either has bound it."""
     from keelfs.admin.node import free_ports
 
-    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     share = max(len(free_ports.PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 1500)
-    start = number * share % (len(free_ports.PORTS) - share + 1)
+    start = worker * share % (len(free_ports.PORTS) - share + 1)
     free_ports.PORTS = free_ports.PORTS[start : start + share]

@@ -38,23 +38,23 @@ WAITING: Final = (
     *("kubernetes/", "pairs/", "system/whole/", "system/jepsen/", "system/dashboard/", "system/cluster/", "system/gateway/"),
     *("system/test_docs_examples.py", "system/fuse/", "unit/metaserver/mirror/", "unit/csi/", "system/"),
 )
-#: The run ends with files that compute, because these are short.
+#: The fraction of the run by which all WAITING files have started. The run ends with CPU-bound files, because they are short.
 _WAITING_END: Final = 0.85
 
 
 def group_of(path: str, test: str) -> str:
     if path in SPLIT:
-        return f"{path}:{test}".replace("]", "")  # xdist takes no group whose name has this bracket
+        return f"{path}:{test}".replace("]", "")  # xdist does not accept this bracket in a group's name
     return next((folder for folder in SHARED if path.startswith(folder)), path)
 
 
 def places_of(paths: Iterable[str]) -> dict[str, float]:
-    """When each file starts, from 0 to 1. Files that wait alternate with files that compute, so that no core is idle."""
-    ranks = {path: next((rank for rank, start in enumerate(WAITING) if path.startswith(start)), None) for path in paths}
+    """Return each file's position in the run, from 0 to 1. Waiting and CPU-bound files alternate, so that no core is idle."""
+    ranks = {path: next((rank for rank, prefix in enumerate(WAITING) if path.startswith(prefix)), None) for path in paths}
     waiting = sorted((path for path, rank in ranks.items() if rank is not None), key=ranks.__getitem__)
     computing = [path for path, rank in ranks.items() if rank is None]
-    places = {path: number / len(computing) for number, path in enumerate(computing)}
-    return places | {path: _WAITING_END * number / len(waiting) for number, path in enumerate(waiting)}
+    positions = {path: number / len(computing) for number, path in enumerate(computing)}
+    return positions | {path: _WAITING_END * number / len(waiting) for number, path in enumerate(waiting)}
 
 
 if __name__ == "__main__":

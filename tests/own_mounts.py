@@ -15,13 +15,13 @@ _MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18
 
 
 def pytest_load_initial_conftests() -> None:
-    """The earliest hook, before there are threads."""
+    """Enter the namespace in pytest's earliest hook, before any thread has started."""
     enter_namespace()
 
 
 def enter_namespace() -> None:
-    """Only the calling thread and its later children enter it."""
-    if os.geteuid() != 0:  # nobody else runs tests that mount
+    """Move the calling thread, and the children that it starts later, into a private mount namespace."""
+    if os.geteuid() != 0:  # only root runs tests that mount
         return
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_CLONE_NEWNS) or libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None):

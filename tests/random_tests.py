@@ -1,4 +1,4 @@
-"""A pytest plugin that gives each random test its time and its first seed (tests/kit/budget.py)."""
+"""A pytest plugin that gives each random test its time budget and its first seed (tests/kit/budget.py)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.kit.budget import Budget
 
-#: For each case, in `make test` and in `make test-full`. The mark `budget` overrides them.
+#: The seconds for each test case, in `make test` and in `make test-full`. The mark `budget` overrides them.
 DEFAULTS: Final = {"quick_s": 0.5, "full_s": 20.0}
 
 _BUDGET: Final = pytest.StashKey[Budget]()

@@ -49,14 +49,17 @@ def path_of(item: pytest.Item) -> str:
 
 
 def part_key(item: pytest.Item) -> str:
-    """Return the name that decides a test's part. Rotating cases share one, or parts on different days could miss them all."""
+    """Return the name whose hash decides a test's part.
+
+    All rotating cases of a function share this name. Otherwise parts that run on different days could miss all of them.
+    """
     return groups.group_of(path_of(item), item.name.partition("[")[0] if item.get_closest_marker("rotating") else item.name)
 
 
 def due_cases(cases: Sequence[str], period: int, day: int) -> list[str]:
     """Return the cases that run on this day: at least one, and each of them within `period` days."""
     period = min(period, len(cases))
-    return sorted(cases, key=_hash)[day % period :: period]  # in their own order, a day could get one column of a matrix
+    return sorted(cases, key=_hash)[day % period :: period]  # unshuffled, a day could get only one column of a matrix
 
 
 class Record:
@@ -65,7 +68,7 @@ class Record:
     def __init__(self, config: pytest.Config) -> None:
         part = config.option.part
         self._path: Path = config.rootpath / "build/test-full" / f"part-{part.number}-of-{part.count}"
-        self._passing: set[str] = set()  # their fixtures can still fail
+        self._passing: set[str] = set()  # these tests have passed, but their teardown can still fail
 
     def start(self, seed: int) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -46,7 +46,8 @@ class Enforcer(threading.Thread):
         folders = [fixtures[name] for name in ("scratch", "tmp_path") if name in fixtures]
         for mount in mounts(type_prefix="fuse"):
             if any(map(Path(mount.path).is_relative_to, folders)):
-                # Not the program umount: a child would close our open files, and so wait for the mount too.
+                # Call umount2 directly. A child process for umount(8) would close our open files, and so block on the mount
+                # too.
                 _LIBC.umount2(os.fsencode(mount.path), _MNT_FORCE)
 
 
@@ -68,7 +69,7 @@ def pytest_timeout_cancel_timer(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
-    """Stop the signals while pytest describes a timeout, because one would end the whole run there."""
+    """Stop the signals while pytest reports a timeout, because a signal at that point would abort the whole run."""
     if call.excinfo is not None and call.excinfo.type is pytest.fail.Exception:
         pytest_timeout_cancel_timer(item)
 

@@ -13,7 +13,7 @@ import pytest
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop() -> Generator[None, object, object]:
-    """The file exists only while the worker has tests to run."""
+    """Dump the stacks to a file on SIGPWR. The file exists only while the worker has tests to run."""
     path = Path(os.environ["KEELFS_TEST_DIR"], f"{os.getpid()}.stacks")
     with path.open("w") as file:
         faulthandler.register(signal.SIGPWR, file)

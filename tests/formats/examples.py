@@ -67,9 +67,11 @@ def read(release: Path, example: str) -> Any:
 
 def check(release: Path, example: str) -> None:
     """Fail unless this code reads an example as its release did."""
-    now, then = read(release, example), expected(release)[example]
-    differences = {name: (value, now.get(name)) for name, value in then.items() if now.get(name) != value}
-    assert now == then, f"see 'Change a format' in CONTRIBUTING.md. Expected and read: {differences or (then, now)}"
+    actual, recorded = read(release, example), expected(release)[example]
+    differences = {name: (value, actual.get(name)) for name, value in recorded.items() if actual.get(name) != value}
+    assert actual == recorded, (
+        f"see 'Change a format' in CONTRIBUTING.md. Expected and read: {differences or (recorded, actual)}"
+    )
 
 
 def check_round_trip() -> None:
@@ -79,7 +81,10 @@ def check_round_trip() -> None:
 
 
 def generate(release: Path, changelog: Path = ROOT / "CHANGELOG.md") -> None:
-    """Write the examples into a release's folder. Raises FileExistsError if it has some, and the changelog lists it."""
+    """Write the examples into a release's folder.
+
+    Raises FileExistsError if the folder exists and the changelog lists that release.
+    """
     if release.exists() and re.search(rf"(?m)^## \W?{re.escape(release.name)}\b", changelog.read_text()):
         raise FileExistsError(f"{release.name} is released, so its examples must stay; name the next version with RELEASE=")
     with tempfile.TemporaryDirectory() as directory, chdir(directory), _neutral_machine():

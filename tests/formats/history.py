@@ -1,4 +1,4 @@
-"""The example of a backup whose log has every operation. A script writes it, because no one cluster logs them all."""
+"""The example of a backup whose log has every operation. A script writes it, because no single cluster logs them all."""
 
 from __future__ import annotations
 

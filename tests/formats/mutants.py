@@ -76,7 +76,9 @@ def _switch(site: str, function: Any) -> Callable[..., Any]:
         _reached.add(site)
         return function(argument, "big" if (byteorder == "big") != (site in _reversed) else "little", **options)
 
-    return new_struct if function is struct.Struct else with_layout if function.__name__ in _STRUCT_CALLS else with_order
+    if function is struct.Struct:
+        return new_struct
+    return with_layout if function.__name__ in _STRUCT_CALLS else with_order
 
 
 class _Switches(ast.NodeTransformer):
@@ -105,7 +107,7 @@ class _Switches(ast.NodeTransformer):
         return node if _is_exempt(site) else ast.fix_missing_locations(ast.copy_location(call, node))
 
     def visit_arg(self, node: ast.arg) -> ast.AST:
-        return node  # its annotation is no site
+        return node  # skip annotations, which are not sites
 
 
 def _is_exempt(site: str) -> bool:
@@ -123,7 +125,8 @@ def _install_switches() -> list[str]:
         module = modules.get(Path(loader.path).resolve())
         return compile(module.tree, loader.path, "exec", dont_inherit=True) if module else get_code(loader, name)
 
-    SourceFileLoader.get_code, builtins.byte_order_switch = get_switched_code, _switch
+    SourceFileLoader.get_code = get_switched_code
+    builtins.byte_order_switch = _switch
     sites = sorted(site for module in modules.values() for site in module.sites)
     unused = [prefix for group in EXEMPT.values() for prefix in group if not any(site.startswith(prefix) for site in sites)]
     assert not unused, f"remove {unused} from EXEMPT"
@@ -140,7 +143,7 @@ def _sites_reached_by(check: Callable[[], None]) -> set[str]:
         return [list(_reached), [name for name in sys.modules if name.startswith("keelfs.")]]
 
     sites, modules = Fork(run).result()
-    for name in modules:  # or each mutant would import them again
+    for name in modules:  # otherwise each mutant would import them again
         import_module(name)
     return set(sites)
 
@@ -165,7 +168,8 @@ def main(*prefixes: str) -> int:
         mutants[path] = {site for site in sites if site.startswith(path)}
     missed = 0
     for name, mutant in mutants.items():
-        # No stored example can show that only a writer has changed. Its own output then no longer fits the reader.
+        # Stored examples cannot reveal a change that affects only a writer. The round trip does, because the writer's output no
+        # longer matches the reader.
         checks = [*readers, examples.check_round_trip] if name.endswith((":to_bytes", ":pack")) else readers
         if not any(_fails(check, mutant) for check in checks if mutant & _sites_reached_by(check)):
             missed += 1

@@ -52,7 +52,8 @@ def read_blocks() -> dict[str, str]:
     """Read each block, whole and in part. Returns their digests, which the metadata would have."""
     store, digests = _open_store(), {}
     for folder in sorted(Path("objects/blocks").iterdir()):
-        stored, data_key = store.get(_key(f"blocks/{folder.name}")), DATA_KEY if "encrypted" in folder.name else None
+        stored = store.get(_key(f"blocks/{folder.name}"))
+        data_key = DATA_KEY if "encrypted" in folder.name else None
         block.check(stored, _BLOCK)
         assert block.decode(stored, _BLOCK, data_key) == PAYLOAD
         start, length = block.locate(stored, len(PAYLOAD), 1, 1)

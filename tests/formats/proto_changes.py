@@ -1,7 +1,7 @@
 """Finds the changes of .proto files that break stored messages, or programs of another release.
 
-Names are not on the wire, except those of calls. So the others may change, unless a public call uses them: people have
-generated code from those. A renamed type is found through the fields and calls that use it, or else by its shape.
+Only the names of calls appear on the wire. Other names may change, unless a public call uses them, because users generate code
+from those. A renamed type is matched through the fields and calls that use it, or else by its shape.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def current() -> FileDescriptorSet:
 
 
 def breaking_changes(old: FileDescriptorSet, new: FileDescriptorSet, public: Collection[str]) -> list[str]:
-    """Describe each incompatible change. `public`: the public calls, as Service.Method."""
+    """Describe each incompatible change. `public` lists the public calls as Service.Method."""
     old_types, new_types, new_calls = _types(old), _types(new), _calls(new)
     comparison, problems = _Comparison(old_types, new_types), []
     for name, before in _calls(old).items():
@@ -38,8 +38,8 @@ def breaking_changes(old: FileDescriptorSet, new: FileDescriptorSet, public: Col
         problems += comparison.of_types(before.output_type, after.output_type, is_public)
     for name in old_types.keys() & new_types.keys():
         problems += comparison.of_types(name, name)
-    used = {field.type_name for message in old_types.values() for field in getattr(message, "field", ())}
-    for name in old_types.keys() - used - {name for name, *_ in comparison.visited}:
+    referenced_types = {field.type_name for message in old_types.values() for field in getattr(message, "field", ())}
+    for name in old_types.keys() - referenced_types - {name for name, *_ in comparison.visited}:
         if all(any(_Comparison(old_types, new_types).of_types(name, added)) for added in new_types.keys() - old_types.keys()):
             problems.append(f"{name}: the type was removed")
     return sorted(set(problems))
@@ -65,32 +65,37 @@ class _Comparison:
     def _of_members(self, name: str, old: Any, new: Any, is_public: bool) -> Iterator[str]:
         old_members, new_members = _members(old), _members(new)
         new_numbers = {member.name: number for number, member in new_members.items()}
-        kept = old_members.keys() & new_members.keys()
+        common_numbers = old_members.keys() & new_members.keys()
         yield from (f"{name}: the reserved number {number} is used" for number in new_members if _is_reserved(old, number))
         for number, before in old_members.items():
-            place, after = f"{name}.{before.name}", new_members.get(number)
+            member_name, after = f"{name}.{before.name}", new_members.get(number)
             if new_numbers.get(before.name, number) != number:
-                yield f"{place}: the number has changed"
+                yield f"{member_name}: the number has changed"
             elif is_public and before.name not in new_numbers:
-                yield f"{place}: a public name was changed or removed"
+                yield f"{member_name}: a public name was changed or removed"
             elif after is None and not _is_reserved(new, number):
-                yield f"{place}: removed without `reserved {number};`"
+                yield f"{member_name}: removed without `reserved {number};`"
             elif isinstance(after, FieldDescriptorProto):
-                old_traits, new_traits = _traits(old, before, kept, is_public), _traits(new, after, kept, is_public)
+                old_traits, new_traits = (
+                    _traits(old, before, common_numbers, is_public),
+                    _traits(new, after, common_numbers, is_public),
+                )
                 yield from (
-                    f"{place}: the {trait} has changed" for trait in old_traits if old_traits[trait] != new_traits[trait]
+                    f"{member_name}: the {trait} has changed" for trait in old_traits if old_traits[trait] != new_traits[trait]
                 )
                 if before.type_name and after.type_name:
                     yield from self.of_types(before.type_name, after.type_name, is_public)
 
 
-def _traits(message: DescriptorProto, field: FieldDescriptorProto, kept: set[int], is_public: bool) -> dict[str, object]:
+def _traits(
+    message: DescriptorProto, field: FieldDescriptorProto, common_numbers: set[int], is_public: bool
+) -> dict[str, object]:
     def oneof_of(member: FieldDescriptorProto) -> str:
         is_declared = member.HasField("oneof_index") and not member.proto3_optional
         return message.oneof_decl[member.oneof_index].name if is_declared else ""
 
     oneof = oneof_of(field)
-    alternatives = oneof and kept & {other.number for other in message.field if oneof_of(other) == oneof}
+    alternatives = oneof and common_numbers & {other.number for other in message.field if oneof_of(other) == oneof}
     return {
         "type": field.type,
         "cardinality": (field.label, field.proto3_optional),
@@ -99,23 +104,25 @@ def _traits(message: DescriptorProto, field: FieldDescriptorProto, kept: set[int
     }
 
 
-def _members(declared: Any) -> dict[int, Any]:
-    return {member.number: member for member in (declared.field if isinstance(declared, DescriptorProto) else declared.value)}
+def _members(descriptor: Any) -> dict[int, Any]:
+    return {
+        member.number: member for member in (descriptor.field if isinstance(descriptor, DescriptorProto) else descriptor.value)
+    }
 
 
-def _is_reserved(declared: Any, number: int) -> bool:
-    includes_end = not isinstance(declared, DescriptorProto)
-    return any(span.start <= number < span.end + includes_end for span in declared.reserved_range)
+def _is_reserved(descriptor: Any, number: int) -> bool:
+    includes_end = not isinstance(descriptor, DescriptorProto)
+    return any(span.start <= number < span.end + includes_end for span in descriptor.reserved_range)
 
 
 def _types(descriptors: FileDescriptorSet) -> dict[str, Any]:
-    def below(scope: str, types: list[Any]) -> Iterator[tuple[str, Any]]:
-        for declared in types:
-            yield f"{scope}.{declared.name}", declared
-            if isinstance(declared, DescriptorProto):
-                yield from below(f"{scope}.{declared.name}", [*declared.nested_type, *declared.enum_type])
+    def walk(scope: str, types: list[Any]) -> Iterator[tuple[str, Any]]:
+        for descriptor in types:
+            yield f"{scope}.{descriptor.name}", descriptor
+            if isinstance(descriptor, DescriptorProto):
+                yield from walk(f"{scope}.{descriptor.name}", [*descriptor.nested_type, *descriptor.enum_type])
 
-    return dict(pair for file in descriptors.file for pair in below(f".{file.package}", [*file.message_type, *file.enum_type]))
+    return dict(pair for file in descriptors.file for pair in walk(f".{file.package}", [*file.message_type, *file.enum_type]))
 
 
 def _calls(descriptors: FileDescriptorSet) -> dict[str, Any]:

@@ -41,7 +41,7 @@ class Recorder:
         return self.now_ns + 90 * 10**9
 
     def begin(self, key: bytes, value: bytes) -> None:
-        """Write the base of the backup, with one key. Its first value is in the checkpoint, and `value` is on top of that."""
+        """Write the base of the backup, which has one key. `value` overwrites an older value of that key in the checkpoint."""
         self.state.put(key, b"replaced")
         self.state.mark_applied(1)
         self.state.checkpoint()
@@ -50,16 +50,18 @@ class Recorder:
         self._changelog.open(Point(2, self.state.digest), ())
         self._archive.create()
         timeline = self._archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline(created_ns=self.wall_ns))
-        about = changelog_pb2.ArchivedBase(digest=self.state.digest, created_ns=self.wall_ns)
+        base_info = changelog_pb2.ArchivedBase(digest=self.state.digest, created_ns=self.wall_ns)
         with closing(self.state.view()) as view:
-            self._base = self._archive.add_base(1, timeline, 2, about, view.copy())
+            self._base = self._archive.add_base(1, timeline, 2, base_info, view.copy())
 
     def serve(self, op: ops.Op) -> ops.Result:
         """Log an operation of the service itself."""
         return self.append(ops.Item(0, 0, 0, op, identity="admin"), None, machine.volume_of(self.state, op))
 
     def plant(self, key: bytes, value: bytes) -> None:
-        """Log a repair, to get a record that would otherwise take damage or thousands of operations."""
+        """Insert a record by logging a repair. This is for records that only damage or thousands of operations
+        would produce.
+        """
         self.serve(ops.Repair((KeyChange(key, repair.digest(self.state.get(key)), value),)))
 
     def append(self, item: ops.Item, request: bytes | None, volume: int, refusal: int = 0) -> ops.Result:

@@ -44,9 +44,9 @@ def record_stable(log: Recorder) -> None:
 def record_experimental(log: Recorder) -> None:
     """Log the operations that later releases need not replay. Only these may follow the stable ones."""
     mount = Session(log, log.serve(_new_volume("experimental")).first)
-    number = mount.write(file := mount.create(b"cold"), 5000)
-    log.serve(ops.ChangeClasses(mount.volume, "GLACIER_IR", (number,), (5000,), (keys.chunk(file, 0),)))
-    log.serve(ops.ChangeClasses(mount.volume, "GLACIER_IR", (), (), (), (number,), ("GLACIER_IR",)))
+    slice_id = mount.write(file := mount.create(b"cold"), 5000)
+    log.serve(ops.ChangeClasses(mount.volume, "GLACIER_IR", (slice_id,), (5000,), (keys.chunk(file, 0),)))
+    log.serve(ops.ChangeClasses(mount.volume, "GLACIER_IR", (), (), (), (slice_id,), ("GLACIER_IR",)))
     log.serve(ops.LeaveVolume(mount.volume, Leave.BEGIN, 2))
     log.serve(ops.RaiseNumbers(tuple(counter + 1000 for counter in volumes.counters(log.state)), 1 << 40))
     volume, move = 900, ("arriving", 2, 0, 7)
@@ -230,8 +230,8 @@ def _removals(log: Recorder, mount: Session) -> None:
 
 def _load(log: Recorder, mount: Session) -> None:
     volume, root = reads.volume(log.state, mount.volume), reads.getattr(log.state, mount.root)
-    about = tree_dump.header(log.state, volume, root, path=b"", index=1, cluster_id="oslo", dump="dump")
-    header, *batches, end = dump_frames.frames(io.BytesIO(b"".join(tree_dump.file_of(log.state, about, root))).read)
+    dump_header = tree_dump.header(log.state, volume, root, path=b"", index=1, cluster_id="oslo", dump="dump")
+    header, *batches, end = dump_frames.frames(io.BytesIO(b"".join(tree_dump.file_of(log.state, dump_header, root))).read)
     copy = log.serve(dumps.beginning("loaded", header.message)).first
     for number, batch in enumerate(batches):
         log.serve(log_format.load_nodes(copy, number, batch.message))

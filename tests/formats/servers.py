@@ -22,7 +22,7 @@ from keelfs.api.runner import runner
 from keelfs.base.forked import silent
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.activity.history import FILE_NAME as USAGE_FILE
-from keelfs.metaserver.activity.history import _sound_blocks, unpacked
+from keelfs.metaserver.activity.history import _valid_blocks, unpacked
 from keelfs.metaserver.config import LOG_SEGMENT_MIN
 from keelfs.metaserver.groups import mirror_nodes
 from keelfs.metaserver.replica import waivers
@@ -57,7 +57,7 @@ def running(directory: Path) -> Iterator[RunningServer]:
     (port,) = free_ports(1, 3)
     listen, admin, peer = (f"127.0.0.1:{port + offset}" for offset in range(3))
     config = {"listen": listen, "admin": admin, "log_segment_bytes": LOG_SEGMENT_MIN, "reserve_bytes": 0}
-    config["changelog_keep_s"] = 0  # or the example's records would expire after a week
+    config["changelog_keep_s"] = 0  # otherwise the example's records would expire after a week
     if settings := node_settings.read(directory):
         config |= {"name": settings.name, "peer_listen": peer}
     stack = AsyncExitStack()
@@ -103,7 +103,7 @@ def write() -> None:
 
 
 def _write_setup_files() -> None:
-    """Write the plans of `keelfs up`, and what a node keeps about a further Raft group."""
+    """Write the plans of `keelfs up`, and what a node keeps about an additional Raft group."""
     for name, nodes in (("one", 1), ("three", 3)):
         (SETUP / name).mkdir(parents=True)
         local_plan.plan(Path("/proc/self/cwd", SETUP, name), nodes)
@@ -198,7 +198,7 @@ def read_node_files() -> dict[str, Any]:
         "marker": [marker.after.decode(), marker.is_periodic, marker.keys],
         "peer": [peer.incarnation, peer.start, peer.nonce.hex()],
         "term and vote": list(HardStateFile(RealDisk(), str(NODE), must_exist=True).state),
-        "usage": [[*volume, *unpacked(samples)] for volume, samples in _sound_blocks((NODE / USAGE_FILE).read_bytes())],
+        "usage": [[*volume, *unpacked(samples)] for volume, samples in _valid_blocks((NODE / USAGE_FILE).read_bytes())],
         "waived": sorted(waivers.load(NODE)),
     }
 
@@ -217,7 +217,8 @@ def read_dumps() -> dict[str, Any]:
 def read_backups() -> dict[str, Any]:
     with source.in_store(STORE, "", KEY_FILE) as opened:
         names = [backup.name for backup in source.backups(opened.archive, "plain")]
-        options = cluster_restore.ClusterRestoreOptions(Path("restored").absolute(), force=True)  # asks no old address
+        # Does not probe the old nodes.
+        options = cluster_restore.ClusterRestoreOptions(Path("restored").absolute(), force=True)
         assert cluster_restore.restore(opened, options, silent).problems == []
     with running(options.data) as server:
         return _read_volumes(server, "/project/.snapshots/first") | {"backups": names}

@@ -22,7 +22,8 @@ from keelfs.protos.attr_layout import ATTR
 from tests.formats.objects import DATA_KEY
 
 _FILE = Path("takeover")
-#: Only a mount that is interrupted at the right moment leaves these, so the example has counting bytes in their place.
+#: A mount leaves these records only if it is interrupted at the right moment, so the example fills them with the bytes 0, 1, 2,
+#: ...
 _HEADS = {
     kinds.SESSION: kinds.SESSION_HEAD,
     kinds.CHANGE: kinds.CHANGE_HEAD,

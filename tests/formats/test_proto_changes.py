@@ -73,7 +73,7 @@ def problems_after(directory: Path, edits: dict[str, str]) -> list[str]:
         ({"oneof place": "oneof location"}, "Public.path: the oneof"),
     ],
 )
-def test_an_incompatible_change_is_found(tmp_path: Path, edits: dict[str, str], problem: str) -> None:
+def test_an_incompatible_proto_change_is_detected(tmp_path: Path, edits: dict[str, str], problem: str) -> None:
     assert problem in "\n".join(problems_after(tmp_path, edits))
 
 
@@ -88,5 +88,5 @@ def test_an_incompatible_change_is_found(tmp_path: Path, edits: dict[str, str], 
         {"Part": "Piece", "Color": "Hue", "Frame": "Packet", "Stored": "Saved"},
     ],
 )
-def test_a_compatible_change_is_allowed(tmp_path: Path, edits: dict[str, str]) -> None:
+def test_a_compatible_proto_change_is_allowed(tmp_path: Path, edits: dict[str, str]) -> None:
     assert problems_after(tmp_path, edits) == []

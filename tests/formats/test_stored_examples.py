@@ -1,4 +1,4 @@
-"""This code reads what each release has stored. If a test fails, read "Change a format" in CONTRIBUTING.md."""
+"""The current code can read what each release has stored. If a test fails, read "Change a format" in CONTRIBUTING.md."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ ADVICE = "add a step to tests/formats/script.py, and run `make formats`"
 @pytest.mark.parametrize(
     ("version", "example"), [(name, key) for name in RELEASES for key in examples.expected(RELEASES[name])]
 )
-def test_an_example_reads_as_in_its_release(version: str, example: str) -> None:
+def test_a_stored_example_reads_the_same_as_in_its_release(version: str, example: str) -> None:
     examples.check(RELEASES[version], example)
 
 
 @pytest.mark.parametrize("version", RELEASES)
-def test_the_protos_are_compatible(version: str) -> None:
+def test_the_protos_are_compatible_with_each_release(version: str) -> None:
     with examples.unpacked(RELEASES[version]):
         stored = FileDescriptorSet.FromString(examples.DESCRIPTORS.read_bytes())
     public = {call for call, rule in RULES.items() if rule.public}
@@ -40,7 +40,7 @@ def test_the_protos_are_compatible(version: str) -> None:
     assert proto_changes.breaking_changes(stored, proto_changes.current(), public) == []
 
 
-def test_this_version_has_all_examples() -> None:
+def test_the_current_version_has_all_stored_examples() -> None:
     expected = examples.expected(NEWEST)
     assert __version__ in RELEASES
     assert expected.keys() == examples.READERS.keys()
@@ -51,7 +51,7 @@ def test_this_version_has_all_examples() -> None:
 
 
 @pytest.mark.parametrize("example", ["node", "single server", "dumps", "backups"])
-def test_the_expected_contents_are_what_was_written(example: str) -> None:
+def test_expected_json_matches_the_files_that_were_written(example: str) -> None:
     """expected.json records whatever the readers returned, so it could also record that they found nothing."""
     contents = examples.expected(NEWEST)[example]
     for volume in ("plain", "encrypted"):
@@ -74,9 +74,9 @@ def test_every_operation_succeeds_in_the_newest_backup() -> None:
 def test_the_newest_backup_writes_every_kind_of_record() -> None:
     kinds = {name: key for name, key in vars(keys).items() if isinstance(key, bytes)}
     assert {kind.prefix for kind in keys.TABLE} <= set(kinds.values())
-    written: set[bytes] = set()
-    with examples.unpacked(NEWEST), history.replayed(on_record=lambda state: written.update(dict(state.full_scan()))):
-        assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written)] == [], ADVICE
+    written_keys: set[bytes] = set()
+    with examples.unpacked(NEWEST), history.replayed(on_record=lambda state: written_keys.update(dict(state.full_scan()))):
+        assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written_keys)] == [], ADVICE
 
 
 def test_new_examples_can_be_written_and_read() -> None:

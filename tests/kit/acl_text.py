@@ -1,6 +1,6 @@
-"""Access control lists as people write them, `u::rwx,u:1000:rw-,g::r-x,m::rwx,o::---`, to and from an attribute's bytes.
+"""Converts ACLs between text, such as `u::rwx,u:1000:rw-,g::r-x,m::rwx,o::---`, and an extended attribute's bytes.
 
-Written from linux/posix_acl_xattr.h without a look at keelfs/core/inode/acl.py, which it is compared with.
+This follows linux/posix_acl_xattr.h and is independent of keelfs/core/inode/acl.py, because tests compare the two.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ NOBODY = 0xFFFFFFFF
 
 
 def to_bytes(text: str) -> bytes:
-    """The attribute's bytes; nothing for "-"."""
+    """Encode an ACL as the attribute's bytes. "-" is an ACL without entries."""
     value = struct.pack("<I", 2)
     for part in text.split(",") if text != "-" else ():
-        letter, who, rights = part.split(":")
+        letter, qualifier, rights = part.split(":")
         perm = sum({"r": 4, "w": 2, "x": 1}.get(right, 0) for right in rights)
-        value += struct.pack("<HHI", TAGS[letter, "n" if who else ""], perm, int(who) if who else NOBODY)
+        value += struct.pack("<HHI", TAGS[letter, "n" if qualifier else ""], perm, int(qualifier) if qualifier else NOBODY)
     return value
 
 
@@ -28,7 +28,7 @@ def to_text(value: bytes) -> str:
     assert value[:4] == b"\2\0\0\0"
     parts = []
     for tag, perm, number in struct.iter_unpack("<HHI", value[4:]):
-        who = "" if number == NOBODY else str(number)
+        qualifier = "" if number == NOBODY else str(number)
         rights = "".join(right if perm & bit else "-" for right, bit in (("r", 4), ("w", 2), ("x", 1)))
-        parts.append(f"{NAMES[tag]}:{who}:{rights}")
+        parts.append(f"{NAMES[tag]}:{qualifier}:{rights}")
     return ",".join(parts)

@@ -25,10 +25,10 @@ def preallocated(path: Path) -> None:
         os.pwrite(file.fileno(), b"x" * 5000, MIB)
 
 
-def bound(path: Path) -> None:
+def unix_socket(path: Path) -> None:
     directory = os.open(path.parent, os.O_PATH)
-    with socket.socket(socket.AF_UNIX) as listening:
-        listening.bind(f"/proc/self/fd/{directory}/{path.name}")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"/proc/self/fd/{directory}/{path.name}")
     os.close(directory)
 
 
@@ -41,7 +41,7 @@ KINDS: Final[dict[str, Callable[[Path], object]]] = {
     "preallocated": preallocated,
     "directory": lambda path: path.mkdir(),
     "fifo": os.mkfifo,
-    "socket": bound,
+    "socket": unix_socket,
     "device": lambda path: os.mknod(path, stat.S_IFCHR | 0o600, os.makedev(1, 3)),
     "symlink": lambda path: path.symlink_to("inline"),
     "dangling": lambda path: path.symlink_to("nowhere"),

@@ -15,34 +15,38 @@ class Fork:
     """A child that calls `act` and exits. It never returns into pytest, and it prints the traceback of a failure."""
 
     def __init__(self, act: Callable[[], Any]) -> None:
-        self._answers, theirs = os.pipe()
+        self._read_fd, write_fd = os.pipe()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # a fork beside threads: the child runs nothing of theirs
+            # Forking with threads is safe: the child runs none of their code.
+            warnings.simplefilter("ignore", DeprecationWarning)
             self._pid = os.fork()
         if not self._pid:
-            _run(act, theirs)
-        os.close(theirs)
+            _run(act, write_fd)
+        os.close(write_fd)
 
     def wait(self) -> tuple[int, Any]:
-        """The exit code, negative for a signal, and what `act` returned, by way of JSON; None unless the code is 0."""
-        with os.fdopen(self._answers, "rb") as pipe:
+        """Wait for the child, and return its exit code and the result of `act`.
+
+        The code is negative for a signal. The result is passed as JSON, and is None unless the code is 0.
+        """
+        with os.fdopen(self._read_fd, "rb") as pipe:
             answer = pipe.read()
         code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
         return code, json.loads(answer) if code == 0 else None
 
     def result(self) -> Any:
-        """What `act` returned. The test fails if the child did."""
+        """Wait for the child, and return the result of `act`. Fails the test if the child failed."""
         code, answer = self.wait()
         assert code == 0, f"the forked child ended with code {code}; its traceback is on standard error"
         return answer
 
 
-def _run(act: Callable[[], Any], answers: int) -> NoReturn:
+def _run(act: Callable[[], Any], write_fd: int) -> NoReturn:
     code = 1
     try:
         gc.freeze()  # finalizers of earlier tests' garbage would wait for threads that the child does not have
         answer = json.dumps(act())
-        with os.fdopen(answers, "w") as pipe:
+        with os.fdopen(write_fd, "w") as pipe:
             pipe.write(answer)
         code = 0
     except BaseException:

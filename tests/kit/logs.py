@@ -10,13 +10,16 @@ from structlog.typing import EventDict
 
 
 def capture_logs() -> AbstractContextManager[list[EventDict]]:
-    """The records of this thread, and of threads that start later. Older ones may belong to earlier tests of this process:
-    a client that one of them has left behind logs each search for its server."""
-    older = set(threading.enumerate()) - {threading.current_thread()}
+    """Capture the log records of this thread, and of threads that start later.
 
-    def own(logger: object, method: str, record: EventDict) -> EventDict:
-        if threading.current_thread() in older:
+    Older threads are ignored, because they may belong to earlier tests. For example, a leftover client logs each attempt to
+    find its server.
+    """
+    older_threads = set(threading.enumerate()) - {threading.current_thread()}
+
+    def drop_older_threads(logger: object, method: str, record: EventDict) -> EventDict:
+        if threading.current_thread() in older_threads:
             raise structlog.DropEvent
         return record
 
-    return structlog.testing.capture_logs([own])
+    return structlog.testing.capture_logs([drop_older_threads])

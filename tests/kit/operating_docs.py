@@ -11,16 +11,19 @@ _CODE = re.compile(r"`([^`]+)`")
 
 
 def section(title: str) -> str:
-    """What stands below a heading, up to the next one of its level or above. Only one document may have it, once."""
+    """Return the text below a heading, up to the next heading of the same or a higher level.
+
+    The heading must occur exactly once in all reference documents.
+    """
     level = title.split(" ", 1)[0]
-    found = [rest for text in TEXTS for rest in text.split(f"\n{title}\n")[1:]]
-    assert len(found) == 1, f"{len(found)} sections {title!r}"
-    (rest,) = found
+    matches = [rest for text in TEXTS for rest in text.split(f"\n{title}\n")[1:]]
+    assert len(matches) == 1, f"{len(matches)} sections {title!r}"
+    (rest,) = matches
     return re.split(rf"^#{{2,{len(level)}}} ", rest, maxsplit=1, flags=re.MULTILINE)[0]
 
 
 def tables(text: str) -> list[list[list[str]]]:
-    """Every table as rows of cells, without its two head lines."""
+    """Return each Markdown table as rows of cells, without its two header lines."""
     blocks = re.findall(r"(?:^\|.*\|$\n?)+", text, re.MULTILINE)
     return [[[cell.strip() for cell in line.strip("|").split(" |")] for line in block.splitlines()[2:]] for block in blocks]
 
@@ -30,5 +33,5 @@ def codes(cell: str) -> list[str]:
 
 
 def documented(title: str, table: int = 0) -> list[str]:
-    """The keys that a JSON table names."""
+    """Return the JSON keys in the first column of a section's table."""
     return [key for row in tables(section(title))[table] for key in codes(row[0])]

@@ -11,12 +11,12 @@ MARKER = b"marker-7f3a9c1e-plaintext"
 
 
 def marked(size: int) -> bytes:
-    """Compression leaves the marker as it is: the rest is noise."""
+    """Return `size` bytes with repeated markers. The rest is random, so compression leaves the marker readable."""
     noise = random.Random(size)
     return b"".join(MARKER + noise.randbytes(1000) for _ in range(size // 1000 + 1))[:size]
 
 
-def any_has(top: Path, wanted: bytes) -> bool:
+def any_has(top: Path, needle: bytes) -> bool:
     """Whether a file below `top` has these bytes. Skips holes: the takeover records and the state are sparse."""
     for path in [top] if top.is_file() else [Path(folder, name) for folder, _, names in os.walk(top) for name in names]:
         with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # a socket, removed, or no more data
@@ -24,6 +24,6 @@ def any_has(top: Path, wanted: bytes) -> bool:
             while True:
                 start = file.seek(end, os.SEEK_DATA)
                 end = file.seek(start, os.SEEK_HOLE)
-                if wanted in os.pread(file.fileno(), end - start, start):
+                if needle in os.pread(file.fileno(), end - start, start):
                     return True
     return False

@@ -60,7 +60,7 @@ class MemoryStore:
         self.digest = fold(self.digest, index, self._trace)
         if self.on_written is not None:
             self.on_written(self._trace)
-        self._settle()
+        self._clear_trace()
         self.index_applied = index
 
     @property
@@ -71,16 +71,16 @@ class MemoryStore:
         writes = self._trace.copy()
         for key, value in reversed(self._replaced):
             self._set(key, value)
-        self._settle()
+        self._clear_trace()
         return writes
 
     def skip(self, index: int) -> None:
         check_applied(self.index_applied, index)
-        self._require_whole()
+        self._require_no_partial_entry()
         self.index_applied = index
 
     def view(self) -> View:
-        self._require_whole()
+        self._require_no_partial_entry()
         return _View(_Pairs(sorted(self._values.items())), {}, self.index_applied, self.digest)
 
     def receive(self, index: int, digest: bytes) -> IncomingPairs:
@@ -95,7 +95,7 @@ class MemoryStore:
         check_applied(self.index_applied, incoming.index)
         self._values = incoming.values
         self._keys = sorted(incoming.values)
-        self._settle()
+        self._clear_trace()
         self._writes += 1
         self.index_applied = self.index_durable = incoming.index
         self.digest = incoming.digest
@@ -108,30 +108,30 @@ class MemoryStore:
         """Do nothing: there are no files."""
 
     def _set(self, key: bytes, value: bytes | None) -> None:
-        known = key in self._values
+        exists = key in self._values
         if value is not None:
-            if not known:
+            if not exists:
                 check_key(key)
                 insort(self._keys, key)
             self._values[key] = value
-        elif known:
+        elif exists:
             del self._values[key]
             del self._keys[bisect_left(self._keys, key)]
         self._writes += 1
 
-    def _settle(self) -> None:
+    def _clear_trace(self) -> None:
         self._trace.clear()
         self._replaced.clear()
 
-    def _require_whole(self) -> None:
+    def _require_no_partial_entry(self) -> None:
         if self._trace:
             raise RuntimeError(f"the entry after {self.index_applied} was applied in part")
 
     def _walk(self, prefix: bytes, start: int, writes: int) -> Iterator[tuple[bytes, bytes]]:
-        for at in range(start, len(self._keys)):
+        for position in range(start, len(self._keys)):
             if self._writes != writes:
                 raise RuntimeError("the store was written to during a scan")
-            key = self._keys[at]
+            key = self._keys[position]
             if not key.startswith(prefix):
                 return
             yield key, self._values[key]
@@ -152,7 +152,7 @@ class _Pairs:
         self._pairs: list[Pair] | None = pairs
 
     def get(self, key: bytes) -> bytes | None:
-        return next((value for found, value in self.page(key, b"", 1) if found == key), None)
+        return next((value for page_key, value in self.page(key, b"", 1) if page_key == key), None)
 
     def page(self, prefix: bytes, after: bytes, count: int) -> list[Pair]:
         if self._pairs is None:

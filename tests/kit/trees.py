@@ -10,16 +10,16 @@ from typing import Any
 
 
 def fill(root: Path, seed: int, files: int = 24) -> None:
-    """Files of all sizes, small ones that live in the metadata among them; links, attributes, odd names."""
-    draw = random.Random(seed)
+    """Fill `root` with files of many sizes, including inline ones, and with links, extended attributes and unusual names."""
+    rng = random.Random(seed)
     for number in range(files):
         folder = root / f"d{number % 4}" / f"e{number % 3}"
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / f"f{number}").write_bytes(draw.randbytes(draw.choice([0, 5, 4000, 5000, 300_000])))
-    (root / "big").write_bytes(draw.randbytes(9 << 20))
+        (folder / f"f{number}").write_bytes(rng.randbytes(rng.choice([0, 5, 4000, 5000, 300_000])))
+    (root / "big").write_bytes(rng.randbytes(9 << 20))
     with open(root / "big", "r+b") as file:
         file.seek(5 << 20)
-        file.write(draw.randbytes(100_000))
+        file.write(rng.randbytes(100_000))
     os.link(root / "big", root / "d0" / "big too")
     os.symlink("d0/nowhere", root / "link")
     os.setxattr(root / "d1", "user.note", b"\0\xff")
@@ -27,33 +27,34 @@ def fill(root: Path, seed: int, files: int = 24) -> None:
     os.utime(root / "big", ns=(1, 1_234_567_890_123_456_789))
 
 
-def seen(root: Path) -> dict[str, Any]:
-    """All that a user can know of what is below `root`."""
-    found: dict[str, Any] = {}
+def describe_tree(root: Path) -> dict[str, Any]:
+    """Return the attributes and contents that a user can observe for each path below `root`."""
+    tree: dict[str, Any] = {}
     first_names: dict[int, str] = {}
     for folder, folders, files in os.walk(root):
         folders.sort()
         for name in (".", *sorted([*folders, *files])):
             path = Path(folder, name)
-            about, key = path.lstat(), str(path.relative_to(root))
+            info, key = path.lstat(), str(path.relative_to(root))
             content: object = os.readlink(path) if path.is_symlink() else None
             if path.is_file() and not path.is_symlink():
                 content = hashlib.sha256(path.read_bytes()).hexdigest()
             attributes = {
-                one: os.getxattr(path, one, follow_symlinks=False) for one in os.listxattr(path, follow_symlinks=False)
+                xattr: os.getxattr(path, xattr, follow_symlinks=False) for xattr in os.listxattr(path, follow_symlinks=False)
             }
             facts = (
-                about.st_mode,
-                about.st_uid,
-                about.st_gid,
-                about.st_size,
-                about.st_blocks,
-                about.st_mtime_ns,
-                about.st_ctime_ns,
+                info.st_mode,
+                info.st_uid,
+                info.st_gid,
+                info.st_size,
+                info.st_blocks,
+                info.st_mtime_ns,
+                info.st_ctime_ns,
             )
-            found[key] = (*facts, first_names.setdefault(about.st_ino, key), attributes, content)
-    return found
+            tree[key] = (*facts, first_names.setdefault(info.st_ino, key), attributes, content)
+    return tree
 
 
 def sums(top: Path) -> dict[str, str]:
+    """Return the SHA-256 of each file in `top`, by name."""
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(top.iterdir())}

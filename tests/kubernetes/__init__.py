@@ -1,1 +1,1 @@
-"""A package, so that pytest ends the shared cluster after the last test of this folder."""
+"""This folder is a package, so that pytest stops the shared cluster after its last test."""

@@ -1,4 +1,4 @@
-"""A cluster that stays between runs of pytest: `python -m tests.kubernetes COMMAND`.
+"""Manages a cluster that keeps running between runs of pytest: `python -m tests.kubernetes COMMAND`.
 
 up [VALUES]      start one with the chart, and print KEELFS_TEST_CLUSTER, which the tests and the other commands read
 bare             the same without the chart
@@ -30,7 +30,7 @@ def _start() -> Kubernetes:
     return cluster
 
 
-def _kept() -> Kubernetes:
+def _existing_cluster() -> Kubernetes:
     return Kubernetes(Path(os.environ.get("KEELFS_TEST_CLUSTER") or sys.exit("set KEELFS_TEST_CLUSTER as `up` has printed it")))
 
 
@@ -45,7 +45,7 @@ def _reload(cluster: Kubernetes, values: str = "{}") -> None:
     release.install(json.loads(values))
 
 
-def _become(cluster: Kubernetes, *command: str) -> None:
+def _exec_in_network(cluster: Kubernetes, *command: str) -> None:
     with cluster.site.network():
         os.execvpe(command[0], command, cluster.site.environment)
 
@@ -57,15 +57,17 @@ def main(words: list[str]) -> None:
         case ["bare"]:
             _start()
         case ["reload", *values]:
-            _reload(_kept(), *values)
+            _reload(_existing_cluster(), *values)
         case ["run", *command]:
-            _become(_kept(), *command)
+            _exec_in_network(_existing_cluster(), *command)
         case ["node", number, *command]:
-            _become(_kept(), "nsenter", f"--target={_kept().nodes[f'node{number}'].pid}", "--all", *command)
+            _exec_in_network(
+                _existing_cluster(), "nsenter", f"--target={_existing_cluster().nodes[f'node{number}'].pid}", "--all", *command
+            )
         case ["show"]:
-            print(describe(_kept()))
+            print(describe(_existing_cluster()))
         case ["down"]:
-            _kept().stop()
+            _existing_cluster().stop()
         case ["manifests"]:
             chart.MANIFESTS.write_text(chart.manifests())
         case _:

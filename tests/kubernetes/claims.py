@@ -25,7 +25,7 @@ def is_cut(item: Json) -> bool:
 
 
 def volume_of(namespace: Namespace, claim: str) -> Json:
-    """Waits until the claim is bound."""
+    """Wait until the claim is bound, and return its PersistentVolume."""
     bound = namespace.wait("pvc", claim, lambda item: item["status"]["phase"] == "Bound")
     return namespace.get("pv", bound["spec"]["volumeName"])
 
@@ -35,31 +35,31 @@ def path_of(volume: Json) -> str:
 
 
 def quotas(release: Release) -> dict[str, int]:
-    listed = json.loads(release.keelfs("quota", "list", "--json", "keel://localhost/main").stdout)
-    return {one["path"]: one["limits"]["bytes"] for one in listed if one["path"]}
+    rows = json.loads(release.keelfs("quota", "list", "--json", "keel://localhost/main").stdout)
+    return {quota["path"]: quota["limits"]["bytes"] for quota in rows if quota["path"]}
 
 
 def snapshots(release: Release) -> list[Json]:
-    """Those of deleted claims. Only root sees them, and the metadata pods run as another user."""
+    """List the snapshots of deleted claims. Only root sees them, so this pretends to be root in the metadata pod."""
     as_root = "import os, runpy; os.geteuid = lambda: 0; runpy.run_module('keelfs', run_name='__main__')"
     words = ("snapshot", "list", "--json", "keel://localhost/main/claims")
     return list(json.loads(release.namespace.exec("keelfs-meta-0", "python3", "-c", as_root, *words).stdout))
 
 
 def new_class(namespace: Namespace, parameters: Json, secret: str = "keelfs-csi", **fields: Any) -> Json:
-    """A class with the name of the namespace. Returns the field of a claim that selects it."""
-    given = {} if "store" in parameters else {"volume": "main", "directory": "named"}
-    given |= {"csi.storage.k8s.io/secret-name": secret, "csi.storage.k8s.io/secret-namespace": "keelfs"} | parameters
+    """Create a StorageClass that is named after the namespace. Returns the field with which a claim selects it."""
+    all_parameters = {} if "store" in parameters else {"volume": "main", "directory": "named"}
+    all_parameters |= {"csi.storage.k8s.io/secret-name": secret, "csi.storage.k8s.io/secret-namespace": "keelfs"} | parameters
     namespace.delete("storageclass", namespace.name)
     head = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": namespace.name}}
-    namespace.apply(head | {"provisioner": "csi.keelfs.io", "parameters": given} | fields)
+    namespace.apply(head | {"provisioner": "csi.keelfs.io", "parameters": all_parameters} | fields)
     return {"storageClassName": namespace.name}
 
 
-def copy_secret(release: Release, original: str, name: str, **more: str) -> None:
+def copy_secret(release: Release, original: str, name: str, **extra_data: str) -> None:
     data = release.namespace.get("secret", original)["data"]
     release.namespace.apply(
-        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data, "stringData": more}
+        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data, "stringData": extra_data}
     )
 
 

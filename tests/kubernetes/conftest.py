@@ -15,7 +15,7 @@ from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.report import describe
 
-_CLUSTERS: list[Kubernetes] = []  # that run now
+_CLUSTERS: list[Kubernetes] = []  # the clusters that are running
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -37,33 +37,33 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 @pytest.fixture(scope="session")
 def tools() -> None:
-    """This machine can run the programs of a cluster."""
+    """Skip the test unless this machine can run the programs of a cluster."""
     require(*programs.NEEDS)
 
 
 @pytest.fixture(scope="session")
 def machine() -> None:
-    """It can also build the images."""
+    """Skip the test unless this machine can run a cluster and build its images."""
     require(*programs.NEEDS, "buildah", "mmdebstrap")
 
 
 @pytest.fixture(scope="package")
 def kubernetes(machine: None) -> Iterator[Kubernetes]:
-    """The shared cluster. A test leaves it as it has found it. KEELFS_TEST_CLUSTER names one that runs already."""
-    yield from _kept_or_new()
+    """The shared cluster, which each test must leave as it found it. KEELFS_TEST_CLUSTER selects an already running one."""
+    yield from _existing_or_new()
 
 
 @pytest.fixture(scope="module")
 def module_kubernetes(machine: None) -> Iterator[Kubernetes]:
-    """The same for one module, whose tests may change it for good."""
-    yield from _kept_or_new()
+    """Like `kubernetes`, but for one module, whose tests may change the cluster permanently."""
+    yield from _existing_or_new()
 
 
 @pytest.fixture
 def own_kubernetes(machine: None) -> Iterator[Kubernetes]:
     """A new cluster without KeelFS, for one test. `Release(own_kubernetes).install()` installs the chart."""
     with running() as cluster:
-        yield from _reported(cluster)
+        yield from _described_on_failure(cluster)
 
 
 @pytest.fixture(scope="package")
@@ -78,20 +78,20 @@ def release(kubernetes: Kubernetes) -> Release:
 @pytest.fixture
 def namespace(kubernetes: Kubernetes) -> Iterator[Namespace]:
     """A new namespace in the shared cluster. It is deleted afterwards, in the background."""
-    made = kubernetes.new_namespace()
-    yield made
-    made.delete("namespace", made.name, wait=False)
+    new_namespace = kubernetes.new_namespace()
+    yield new_namespace
+    new_namespace.delete("namespace", new_namespace.name, wait=False)
 
 
-def _kept_or_new() -> Iterator[Kubernetes]:
-    if kept := os.environ.get("KEELFS_TEST_CLUSTER"):
-        yield from _reported(Kubernetes(Path(kept)))
+def _existing_or_new() -> Iterator[Kubernetes]:
+    if directory := os.environ.get("KEELFS_TEST_CLUSTER"):
+        yield from _described_on_failure(Kubernetes(Path(directory)))
     else:
         with running() as cluster:
-            yield from _reported(cluster)
+            yield from _described_on_failure(cluster)
 
 
-def _reported(cluster: Kubernetes) -> Iterator[Kubernetes]:
+def _described_on_failure(cluster: Kubernetes) -> Iterator[Kubernetes]:
     _CLUSTERS.append(cluster)
     yield cluster
     _CLUSTERS.remove(cluster)

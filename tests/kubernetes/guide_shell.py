@@ -7,7 +7,7 @@ from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
 from tests.kubernetes.harness.site import Site
 
 LARGE_JOBS = "docs/guides/large-jobs.md"  # test_large_jobs.py runs it
-READERS_OWN = {
+PLACEHOLDERS = {
     "registry.example.org/tools": containers.WORKLOAD,
     "registry.example.org": registry.NAME,
     "https://s3.example.org": S3_ENDPOINT,

@@ -10,7 +10,7 @@ from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 
 PODS = [f"keelfs-meta-{number}" for number in range(3)]
-#: After an error the pod stays, and with it the mount pod, whose log the report needs.
+#: Keeps the pod running after an error. That also keeps its mount pod, whose log the failure report needs.
 _LINGER = "touch /tmp/failed; until test -e /tmp/stop; do sleep 1; done; exit 1"
 #: Syncs a new file ten times a second until /tmp/stop appears, reads them all, and prints their number and the longest pause.
 _WRITER = """
@@ -30,8 +30,8 @@ print(f"{count} files, longest pause {longest:.1f} s")
 
 
 @contextlib.contextmanager
-def writing(namespace: Namespace, what: str) -> Iterator[None]:
-    """Meanwhile a pod writes to a claim, and must get no error."""
+def writing(namespace: Namespace, label: str) -> Iterator[None]:
+    """Run a pod that writes to a claim during this context, and assert that it gets no error."""
     namespace.claim("data")
     namespace.pod("writer", "data", script=f"python3 - <<'END' || {{ {_LINGER}; }}{_WRITER}END")
     namespace.wait_ready("writer")
@@ -41,18 +41,18 @@ def writing(namespace: Namespace, what: str) -> Iterator[None]:
     namespace.exec("writer", "touch", "/tmp/stop", check=False)
     ended = namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] != "Running")
     assert ended["status"]["phase"] == "Succeeded", namespace.logs("writer")
-    print(f"{what}: {namespace.logs('writer')}")
+    print(f"{label}: {namespace.logs('writer')}")
 
 
 def wait_until_healthy(release: Release, voters: int = 3, groups: int = 1) -> None:
     def is_healthy() -> bool:
         status = json.loads(release.keelfs("status", "--json", check=False).stdout or "{}")
-        found = [
-            [node["reachable"] for node in one.get("nodes", ()) if node["voter"]]
-            for one in status.get("groups", [status])
-            if one.get("leader")
+        reachability = [
+            [node["reachable"] for node in group.get("nodes", ()) if node["voter"]]
+            for group in status.get("groups", [status])
+            if group.get("leader")
         ]
-        return found == [[True] * voters] * groups
+        return reachability == [[True] * voters] * groups
 
     release.wait()
     eventually(is_healthy, f"{voters} working voters in each of {groups} Raft groups")

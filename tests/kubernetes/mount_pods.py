@@ -14,9 +14,9 @@ from tests.kubernetes.harness.release import Release
 
 
 def storage_class(release: Release, name: str, options: tuple[str, ...] = (), **parameters: str) -> None:
-    """Like the class `keelfs`, with more parameters."""
-    usual = release.namespace.get("storageclass", "keelfs")
-    fields = {"provisioner": DRIVER, "parameters": usual["parameters"] | parameters, "mountOptions": options}
+    """Create a copy of the StorageClass `keelfs` with additional parameters and these mount options."""
+    default_class = release.namespace.get("storageclass", "keelfs")
+    fields = {"provisioner": DRIVER, "parameters": default_class["parameters"] | parameters, "mountOptions": options}
     release.namespace.apply({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": name}, **fields})
 
 
@@ -34,14 +34,14 @@ class ClaimMount:
 
     @classmethod
     def of(cls, release: Release, namespace: Namespace, claim: str, node: str) -> ClaimMount:
-        volume = namespace.wait("persistentvolumeclaim", claim, lambda found: found["spec"].get("volumeName"))
+        volume = namespace.wait("persistentvolumeclaim", claim, lambda pvc: pvc["spec"].get("volumeName"))
         return cls(
             release, namespace.get("persistentvolume", volume["spec"]["volumeName"])["spec"]["csi"]["volumeHandle"], node
         )
 
     def pods(self) -> list[Json]:
-        found = self.release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={self.node}")
-        return [pod for pod in found if pod["metadata"]["annotations"].get(MOUNT_HANDLE) == self.handle]
+        node_pods = self.release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={self.node}")
+        return [pod for pod in node_pods if pod["metadata"]["annotations"].get(MOUNT_HANDLE) == self.handle]
 
     def status(self) -> dict[str, Any]:
         """The status file; empty if there is none."""
@@ -52,25 +52,28 @@ class ClaimMount:
         return {}
 
     def serving(self, after: int = -1, image: str = "") -> Json:
-        """The pod that serves, once there have been more than `after` takeovers."""
+        """Wait until a mount pod is serving after more than `after` takeovers, and return it."""
 
-        def look() -> Json | None:
+        def serving_pod() -> Json | None:
             status = self.status()
             if status.get("state") != "serving" or status["takeovers"] <= after:
                 return None
             pods = [pod for pod in self.pods() if pod["metadata"]["name"] == status["holder"]]
             return next((pod for pod in pods if image in ("", pod["spec"]["containers"][0]["image"])), None)
 
-        return eventually(look, "a mount pod that serves")
+        return eventually(serving_pod, "a mount pod that serves")
 
     def kill(self, *, holder: bool) -> None:
-        """SIGKILL for the worker, and perhaps for the holder."""
+        """Send SIGKILL to the worker and, if `holder` is set, to the holder too."""
         user = str(self.serving()["spec"]["securityContext"]["runAsUser"])
-        script = 'kill -9 $(pgrep $2 -u "$1" -f "keelfs mount")'  # the node has its own process numbers
+        script = 'kill -9 $(pgrep $2 -u "$1" -f "keelfs mount")'  # the node has its own PID namespace
         self.release.cluster.nodes[self.node].run("sh", "-c", script, "sh", user, "" if holder else "--newest")
 
     def exhaust_memory(self, *, holder: bool) -> None:
-        """Fill the container until the kernel has killed the worker, and perhaps the holder. With cgroup v2, it kills both."""
+        """Use up the container's memory until the kernel kills the worker and, if `holder` is set, the holder too.
+
+        With cgroup v2, the kernel always kills both.
+        """
         pod = self.release.namespace.wait("pod", self.serving()["metadata"]["name"], is_ready)
         container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
         script = (
@@ -85,6 +88,6 @@ class ClaimMount:
 
 
 def keelfs_mounts(release: Release, node: str) -> list[str]:
-    """The lines of the node's mount table."""
+    """Return the KeelFS lines of the node's mount table."""
     table = release.cluster.nodes[node].run("cat", "/proc/self/mountinfo").stdout
     return [line for line in table.splitlines() if " fuse.keelfs " in line]

@@ -19,7 +19,7 @@ from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
 
 _NODE: Final = "node2"
 _PLACEHOLDERS: Final = "app.kubernetes.io/component=placeholder"
-#: Its pod fails at the first error.
+#: A script that writes and syncs in a loop. Its pod fails at the first error.
 _WRITER: Final = "exec 3>/data/log-$(hostname); while :; do echo x >&3; sync /data/log-$(hostname); echo x; sleep 0.5; done"
 #: Writes and checks files for several lease periods, beside a busy process for each core.
 _BUSY_WORK: Final = """
@@ -48,7 +48,7 @@ def _running(release: Release) -> list[Json]:
 
 
 def _await_quiet(release: Release) -> None:
-    """The pods of earlier tests are gone."""
+    """Wait until the pods of earlier tests are gone."""
 
     def is_quiet() -> bool:
         namespaces = {pod["metadata"]["namespace"] for pod in release.cluster.namespace().list("pod")}
@@ -58,21 +58,21 @@ def _await_quiet(release: Release) -> None:
     release.wait()
 
 
-def _goes_on(namespace: Namespace, pod: str) -> None:
-    lines = len(namespace.logs(pod))
+def _await_progress(namespace: Namespace, pod: str) -> None:
+    log_length = len(namespace.logs(pod))
 
-    def has_moved() -> bool:
+    def has_progressed() -> bool:
         assert is_ready(namespace.get("pod", pod)), namespace.logs(pod)[-500:]
-        return len(namespace.logs(pod)) > lines + 4
+        return len(namespace.logs(pod)) > log_length + 4
 
-    eventually(has_moved, f"the progress of {pod}")
+    eventually(has_progressed, f"the progress of {pod}")
 
 
 @pytest.mark.parametrize("kind", ["requests", "limits"])
-def test_a_mount_works_and_keeps_its_connection_while_the_application_uses_all_cores(
+def test_a_mount_stays_connected_while_the_application_uses_all_cores(
     release: Release, namespace: Namespace, kind: str
 ) -> None:
-    """The application requests all CPU that is left. With `limits`, it is Guaranteed, and can use no more than that."""
+    """The application requests all remaining CPU. With `limits`, its QoS class is Guaranteed, and it cannot use more."""
     _await_quiet(release)
     namespace.claim("data")
     cores, free = int(namespace.get("node", _NODE)["status"]["allocatable"]["cpu"]), f"{_free_millicores(release)}m"
@@ -87,32 +87,32 @@ def _free_millicores(release: Release) -> int:
     def millicores(text: str) -> int:
         return int(text[:-1]) if text.endswith("m") else 1000 * quantity(text)
 
-    containers = [one for pod in _running(release) for one in pod["spec"]["containers"]]
-    taken = sum(millicores(one["resources"].get("requests", {}).get("cpu", "0")) for one in containers)
-    return millicores(release.namespace.get("node", _NODE)["status"]["allocatable"]["cpu"]) - taken
+    containers = [container for pod in _running(release) for container in pod["spec"]["containers"]]
+    requested = sum(millicores(container["resources"].get("requests", {}).get("cpu", "0")) for container in containers)
+    return millicores(release.namespace.get("node", _NODE)["status"]["allocatable"]["cpu"]) - requested
 
 
 @contextlib.contextmanager
-def _at_most(release: Release, pods: int) -> Iterator[Callable[[int], int]]:
-    """Sets the node's maxPods, and gives a function that changes it."""
+def _max_pods(release: Release, pods: int) -> Iterator[Callable[[int], int]]:
+    """Set the node's maxPods during this context, and yield a function that changes it."""
 
     def limit(count: int) -> int:
         node = release.cluster.nodes[_NODE]
         settings = json.loads((node.disk / "kubelet.json").read_text())
         (node.disk / "kubelet.json").write_text(json.dumps(settings | {"maxPods": count}))
         node.run("pkill", "-x", "kubelet")
-        release.namespace.wait("node", _NODE, lambda found: found["status"]["allocatable"]["pods"] == str(count))
+        release.namespace.wait("node", _NODE, lambda resource: resource["status"]["allocatable"]["pods"] == str(count))
         release.cluster.wait_for_nodes()
         return int(settings["maxPods"])
 
-    usual = limit(pods)
+    original_limit = limit(pods)
     try:
         yield limit
     finally:
-        limit(usual)
+        limit(original_limit)
 
 
-def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Release, namespace: Namespace) -> None:
+def test_applications_survive_takeovers_on_a_node_without_free_slots_or_cpu(release: Release, namespace: Namespace) -> None:
     _await_quiet(release)
     for claim in ("old", "new"):
         namespace.claim(claim)
@@ -129,14 +129,14 @@ def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Relea
         before = mount.status()["takeovers"]
         yield
         mount.serving(before, image)
-        _goes_on(namespace, "writer")
+        _await_progress(namespace, "writer")
 
     def await_full() -> None:
         eventually(lambda: len(mount.pods()) == 1 and all(map(is_ready, _running(release))), "one mount pod")
         release.wait()
 
     try:
-        with _at_most(release, len(_running(release))) as limit:
+        with _max_pods(release, len(_running(release))) as limit:
             with takeover():
                 release.namespace.delete("pod", mount.serving()["metadata"]["name"], wait=False)
             await_full()
@@ -150,7 +150,7 @@ def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Relea
             assert not release.namespace.list("pod", _PLACEHOLDERS, f"spec.nodeName={_NODE}")
             release.namespace.kubectl("rollout", "restart", "daemonset/keelfs-node")
             release.wait(but="keelfs-placeholder")
-            for _ in range(2):  # the kubelet backs off from the second crash
+            for _ in range(2):  # the second crash triggers the kubelet's back-off
                 with takeover():
                     mount.kill(holder=True)
             assert all(is_ready(namespace.get("pod", name)) for name in ("writer", "hog", "idle", "last"))
@@ -160,7 +160,7 @@ def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Relea
         release.install()
 
 
-def test_mounts_outlive_a_node_that_registers_again(release: Release, namespace: Namespace) -> None:
+def test_mounts_survive_the_re_registration_of_their_node(release: Release, namespace: Namespace) -> None:
     for claim in ("old", "new"):
         namespace.claim(claim)
     namespace.pod("writer", "old", node=_NODE, script=_WRITER)
@@ -173,9 +173,9 @@ def test_mounts_outlive_a_node_that_registers_again(release: Release, namespace:
     namespace.pod("later", "new", node=_NODE)
     namespace.wait_ready("later")
     eventually(lambda: [pod["metadata"]["ownerReferences"][0]["uid"] for pod in mount.pods()] == [uid], "the new owner")
-    _goes_on(namespace, "writer")
+    _await_progress(namespace, "writer")
     release.restart("daemonset/keelfs-node")
-    _goes_on(namespace, "writer")
+    _await_progress(namespace, "writer")
 
 
 def test_a_pull_secret_on_the_service_account_does_not_block_mounts(release: Release, namespace: Namespace) -> None:
@@ -194,9 +194,7 @@ def test_two_volumes_with_one_handle_do_not_share_a_directory(release: Release, 
         namespace.claim(f"{name}-source")
         handle = ClaimMount.of(release, namespace, f"{name}-source", _NODE).handle
         [spec] = [
-            one["spec"]
-            for one in namespace.list("persistentvolume")
-            if one["spec"].get("csi", {}).get("volumeHandle") == handle
+            pv["spec"] for pv in namespace.list("persistentvolume") if pv["spec"].get("csi", {}).get("volumeHandle") == handle
         ]
         source = {key: spec["csi"][key] for key in ("volumeAttributes", "nodeStageSecretRef")}
         spec = {key: spec[key] for key in ("capacity", "accessModes")} | {
@@ -212,11 +210,11 @@ def test_two_volumes_with_one_handle_do_not_share_a_directory(release: Release, 
         namespace.delete("persistentvolume", f"{namespace.name}-{name}", wait=False)
 
 
-def test_a_mount_that_runs_out_of_memory_says_so(release: Release, namespace: Namespace) -> None:
+def test_an_oom_killed_mount_is_reported_in_an_event(release: Release, namespace: Namespace) -> None:
     namespace.claim("data")
     namespace.pod("app", "data", node=_NODE, script=_WRITER)
     namespace.wait_ready("app")
     ClaimMount.of(release, namespace, "data", _NODE).exhaust_memory(holder=False)
     wait_for_event(namespace, "app", "MountRestarted", "OOMKilled", "raise mountMemoryLimit")
     assert not [event for event in namespace.events("app") if "is starting" in event]
-    _goes_on(namespace, "app")
+    _await_progress(namespace, "app")

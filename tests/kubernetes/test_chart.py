@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from keelfs import __version__
-from keelfs.cli.commands.csi.meta import _values
+from keelfs.cli.commands.csi.meta import _read_backup_values
 from keelfs.csi.meta.backups import Values
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.pod_options import ContainerOptions
@@ -51,7 +51,11 @@ _Objects = dict[tuple[str, str], dict[str, Any]]
 
 
 def _parsed(text: str) -> _Objects:
-    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.load_all(text, yaml.CSafeLoader) if one}
+    return {
+        (manifest["kind"], manifest["metadata"]["name"]): manifest
+        for manifest in yaml.load_all(text, yaml.CSafeLoader)
+        if manifest
+    }
 
 
 def objects(*settings: str) -> _Objects:
@@ -60,50 +64,58 @@ def objects(*settings: str) -> _Objects:
 
 @functools.cache
 def managed() -> _Objects:
-    """With every part, and most options."""
-    done = helm("template", "keelfs", str(CHART), *EXAMPLE, *(f"--set-json={k}={json.dumps(v)}" for k, v in _MANAGED.items()))
-    assert done.returncode == 0, done.stderr
-    return _parsed(done.stdout)
+    """Render the chart with every component and most options enabled."""
+    process = helm(
+        "template", "keelfs", str(CHART), *EXAMPLE, *(f"--set-json={k}={json.dumps(v)}" for k, v in _MANAGED.items())
+    )
+    assert process.returncode == 0, process.stderr
+    return _parsed(process.stdout)
 
 
 def pods() -> dict[str, dict[str, Any]]:
-    """The pod templates of `managed`, by component. The placeholder runs nothing, and has only the node plugin's place."""
-    found = [one["spec"]["template"] for one in managed().values() if "template" in one.get("spec", {})]
-    by_part = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in found}
-    return {part: pod for part, pod in by_part.items() if part != "placeholder"}
+    """Return the pod templates of `managed` by component, except for the placeholder, which only reserves a slot."""
+    templates = [manifest["spec"]["template"] for manifest in managed().values() if "template" in manifest.get("spec", {})]
+    by_component = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in templates}
+    return {component: pod for component, pod in by_component.items() if component != "placeholder"}
 
 
 @pytest.mark.full
-def test_helm_finds_no_fault() -> None:
-    done = helm("lint", "--strict", str(CHART), *EXAMPLE)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_the_chart_passes_helm_lint() -> None:
+    process = helm("lint", "--strict", str(CHART), *EXAMPLE)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 @pytest.mark.full
-def test_the_plain_manifests_are_what_the_chart_gives() -> None:
+def test_the_plain_manifests_match_the_rendered_chart() -> None:
     assert MANIFESTS.read_text() == manifests(), "run `make manifests`"
 
 
-def test_chart_image_and_program_have_one_version() -> None:
+def test_chart_image_and_program_have_the_same_version() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == __version__
     assert f"image: {KEELFS}\n" in MANIFESTS.read_text()
 
 
-def test_the_reference_names_every_value() -> None:
+def test_the_reference_documents_every_chart_value() -> None:
     documented = set(re.findall(r"`([\w.]+)`", (ROOT / "docs/reference/kubernetes.md").read_text()))
     missing = []
-    for top, below in yaml.safe_load((CHART / "values.yaml").read_text()).items():
-        names = [f"{top}.{key}" for key in below] if isinstance(below, dict) and below else [top]
-        missing += [name for name in names if not any(f"{one}.".startswith(f"{name}.") for one in documented)]
+    for section, children in yaml.safe_load((CHART / "values.yaml").read_text()).items():
+        names = [f"{section}.{key}" for key in children] if isinstance(children, dict) and children else [section]
+        missing += [
+            name for name in names if not any(f"{documented_name}.".startswith(f"{name}.") for documented_name in documented)
+        ]
     assert not missing
 
 
 @pytest.mark.full
-def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> None:
+def test_azure_workload_identity_labels_the_pods_that_use_the_store() -> None:
     identity = '--set-json=meta.serviceAccountAnnotations={"azure.workload.identity/client-id": "id"}'
-    done = helm("template", "keelfs", str(CHART), *EXAMPLE, "--set=store.url=az://box?account=name", identity)
-    pods = [one["spec"]["template"] for one in yaml.safe_load_all(done.stdout) if one and "template" in one.get("spec", {})]
+    process = helm("template", "keelfs", str(CHART), *EXAMPLE, "--set=store.url=az://box?account=name", identity)
+    pods = [
+        manifest["spec"]["template"]
+        for manifest in yaml.safe_load_all(process.stdout)
+        if manifest and "template" in manifest.get("spec", {})
+    ]
     labelled = [pod for pod in pods if pod["metadata"]["labels"].get("azure.workload.identity/use") == "true"]
     assert {pod["spec"]["serviceAccountName"] for pod in labelled} == {"keelfs-meta", "keelfs-setup"}
 
@@ -127,16 +139,16 @@ def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> No
         ("meta.storage.className=keelfs", "cannot keep its metadata on KeelFS"),
     ],
 )
-def test_a_wrong_value_is_refused(setting: str, message: str) -> None:
-    done = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={setting}")
-    assert done.returncode != 0
-    assert message in done.stderr
+def test_an_invalid_chart_value_is_refused(setting: str, message: str) -> None:
+    process = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={setting}")
+    assert process.returncode != 0
+    assert message in process.stderr
 
 
 def test_the_driver_can_be_installed_without_a_metadata_cluster() -> None:
-    alone = objects("meta.enabled=false", "store.url=", "storageClass.isDefault=true")
-    assert ("StorageClass", "keelfs") in alone
-    assert not [name for _, name in alone if name.startswith(("keelfs-meta", "keelfs-setup", "keelfs-renew"))]
+    driver_only = objects("meta.enabled=false", "store.url=", "storageClass.isDefault=true")
+    assert ("StorageClass", "keelfs") in driver_only
+    assert not [name for _, name in driver_only if name.startswith(("keelfs-meta", "keelfs-setup", "keelfs-renew"))]
 
 
 @pytest.mark.full
@@ -147,119 +159,135 @@ def test_a_single_metadata_pod_does_not_block_a_drain() -> None:
 
 @pytest.mark.full
 def test_each_raft_group_has_its_ports_resources_and_metrics() -> None:
-    made = objects("meta.groups=3", "podMonitor.enabled=true", "networkPolicy.enabled=true", "meta.resources.limits.cpu=2")
-    (server,) = made["StatefulSet", "keelfs-meta"]["spec"]["template"]["spec"]["containers"]
-    ports = {one["name"]: one["containerPort"] for one in server["ports"]}
+    chart_objects = objects(
+        "meta.groups=3", "podMonitor.enabled=true", "networkPolicy.enabled=true", "meta.resources.limits.cpu=2"
+    )
+    (server,) = chart_objects["StatefulSet", "keelfs-meta"]["spec"]["template"]["spec"]["containers"]
+    ports = {entry["name"]: entry["containerPort"] for entry in server["ports"]}
     assert len(set(ports.values())) == len(ports) == 12
     for name in ("client", "admin", "peer", "metrics"):
         assert [f":{ports[f'{name}-{n}']}" for n in (2, 3)] == [shifted(f":{ports[name]}", 1, n) for n in (2, 3)]
     assert f"--metrics=[$(POD_IP)]:{ports['metrics']}" in server["args"]
     assert server["resources"] == {"requests": {"cpu": "750m", "memory": "4608Mi"}, "limits": {"cpu": "6"}}
-    served = {one["name"]: one["port"] for one in made["Service", "keelfs-meta-2"]["spec"]["ports"]}
-    assert served == {name: port for name, port in ports.items() if "metrics" not in name}
-    rules = [{one["port"] for one in rule["ports"]} for rule in made["NetworkPolicy", "keelfs"]["spec"]["ingress"]]
+    service_ports = {entry["name"]: entry["port"] for entry in chart_objects["Service", "keelfs-meta-2"]["spec"]["ports"]}
+    assert service_ports == {name: port for name, port in ports.items() if "metrics" not in name}
+    rules = [{entry["port"] for entry in rule["ports"]} for rule in chart_objects["NetworkPolicy", "keelfs"]["spec"]["ingress"]]
     assert ports.keys() <= set().union(*rules)
     assert {"peer", "peer-2", "peer-3"} in rules
-    endpoints = made["PodMonitor", "keelfs"]["spec"]["podMetricsEndpoints"]
+    endpoints = chart_objects["PodMonitor", "keelfs"]["spec"]["podMetricsEndpoints"]
     labels = {
-        one["port"]: rule["replacement"] for one in endpoints for rule in one["relabelings"] if rule["targetLabel"] == "group"
+        endpoint["port"]: rule["replacement"]
+        for endpoint in endpoints
+        for rule in endpoint["relabelings"]
+        if rule["targetLabel"] == "group"
     }
     assert labels == {"metrics": "1", "metrics-2": "2", "metrics-3": "3"}
-    (job,) = [one for (kind, name), one in made.items() if kind == "Job" and name.startswith("keelfs-setup")]
+    (job,) = [manifest for (kind, name), manifest in chart_objects.items() if kind == "Job" and name.startswith("keelfs-setup")]
     assert "--groups=3" in job["spec"]["template"]["spec"]["containers"][0]["args"]
-    assert any("statefulsets" in rule["resources"] for rule in made["Role", "keelfs-setup"]["rules"])
+    assert any("statefulsets" in rule["resources"] for rule in chart_objects["Role", "keelfs-setup"]["rules"])
 
 
 @pytest.mark.full
-def test_more_replicas_restart_no_metadata_pod() -> None:
+def test_adding_replicas_does_not_restart_metadata_pods() -> None:
     three, five = (objects(f"meta.replicas={count}")["StatefulSet", "keelfs-meta"]["spec"] for count in (3, 5))
     assert three["template"] == five["template"]
 
 
-def test_the_values_for_backups_reach_the_job_and_a_waiting_pod_and_restart_none(tmp_path: Path) -> None:
+def test_backup_values_reach_the_job_and_config_map_without_a_pod_restart(tmp_path: Path) -> None:
     store, restore = "s3://safe?region=a&endpoint=https://b", "0123456789abcdef-2@1970-01-01T00:00:01"
-    usual, given = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
-    assert usual["StatefulSet", "keelfs-meta"] == given["StatefulSet", "keelfs-meta"]
-    (file := tmp_path / "values.json").write_text(given["ConfigMap", "keelfs-backup"]["data"]["values.json"])
-    assert _values(file) == Values([store, "s3://my-bucket"], "0123456789abcdef-2", 10**9)
-    for made, wanted in ((usual, "--backup-store=s3://my-bucket"), (given, f"--backup-store={store}")):
-        (job,) = [one for (kind, name), one in made.items() if kind == "Job" and name.startswith("keelfs-setup")]
-        assert wanted in job["spec"]["template"]["spec"]["containers"][0]["args"]
+    defaults, configured = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
+    assert defaults["StatefulSet", "keelfs-meta"] == configured["StatefulSet", "keelfs-meta"]
+    (file := tmp_path / "values.json").write_text(configured["ConfigMap", "keelfs-backup"]["data"]["values.json"])
+    assert _read_backup_values(file) == Values([store, "s3://my-bucket"], "0123456789abcdef-2", 10**9)
+    for chart_objects, expected_argument in (
+        (defaults, "--backup-store=s3://my-bucket"),
+        (configured, f"--backup-store={store}"),
+    ):
+        (job,) = [
+            manifest for (kind, name), manifest in chart_objects.items() if kind == "Job" and name.startswith("keelfs-setup")
+        ]
+        assert expected_argument in job["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
 @pytest.mark.full
-def test_only_the_first_step_of_a_metadata_pod_mounts_the_recovery_key() -> None:
-    assert [key for key, one in managed().items() if "keelfs-recovery" in json.dumps(one)] == [("StatefulSet", "keelfs-meta")]
+def test_only_the_metadata_pods_init_container_mounts_the_recovery_key() -> None:
+    assert [key for key, manifest in managed().items() if "keelfs-recovery" in json.dumps(manifest)] == [
+        ("StatefulSet", "keelfs-meta")
+    ]
     (join,), (server,) = (pods()["meta"]["spec"][kind] for kind in ("initContainers", "containers"))
-    assert ["recovery" in json.dumps(one["volumeMounts"]) for one in (join, server)] == [True, False]
+    assert ["recovery" in json.dumps(container["volumeMounts"]) for container in (join, server)] == [True, False]
     assert join["envFrom"] == server["envFrom"] == [{"secretRef": {"name": "bucket"}}]
 
 
-def test_every_service_selects_a_label_that_a_node_cannot_give_to_a_mount_pod() -> None:
-    found = objects("webhook.enabled=true", "dashboard.enabled=true")
-    selectors = [one["spec"]["selector"] for (kind, _), one in found.items() if kind == "Service"]
+def test_every_service_selects_a_label_that_mount_pods_cannot_have() -> None:
+    chart_objects = objects("webhook.enabled=true", "dashboard.enabled=true")
+    selectors = [manifest["spec"]["selector"] for (kind, _), manifest in chart_objects.items() if kind == "Service"]
     assert len(selectors) >= 5
-    assert [one for one in selectors if "app.kubernetes.io/component" not in one] == []
+    assert [selector for selector in selectors if "app.kubernetes.io/component" not in selector] == []
 
 
-def test_critical_pods_get_the_quota_that_gke_asks_for() -> None:
+def test_critical_pods_get_the_resource_quota_that_gke_requires() -> None:
     [scope] = managed()["ResourceQuota", "keelfs-node"]["spec"]["scopeSelector"]["matchExpressions"]
     assert pods()["node"]["spec"]["priorityClassName"] in scope["values"]
 
 
-def test_no_template_depends_on_the_cluster_the_time_or_chance() -> None:
-    """Argo CD and `helm template` would then give other objects than `helm install`."""
+def test_templates_do_not_depend_on_the_cluster_the_time_or_randomness() -> None:
+    """Otherwise Argo CD and `helm template` would render different objects than `helm install` does."""
     impure = r"\b(lookup|now|rand[A-Z]\w*|uuidv4|gen[A-Z]\w*|Capabilities|IsInstall|IsUpgrade|Revision)\b"
-    actions = [one for path in CHART.glob("templates/*") for one in re.findall(r"\{\{(?!-? ?/\*).*?\}\}", path.read_text())]
+    actions = [
+        action for path in CHART.glob("templates/*") for action in re.findall(r"\{\{(?!-? ?/\*).*?\}\}", path.read_text())
+    ]
     assert len(actions) > 100
-    assert [one for one in actions if re.search(impure, re.sub('"[^"]*"', "", one))] == []
+    assert [action for action in actions if re.search(impure, re.sub('"[^"]*"', "", action))] == []
 
 
-def test_every_pod_gets_the_options_and_only_containers_of_keelfs_get_the_proxy() -> None:
+def test_pod_options_apply_to_all_pods_but_the_proxy_only_to_keelfs_containers() -> None:
     assert pods().keys() >= {"meta", "setup", "controller", "node", "webhook", "dashboard", "s3", "webdav", "check"}
-    for part, pod in pods().items():
-        assert pod["metadata"]["labels"]["team"] == "storage", part
-        assert {"name": "keelfs-ca-bundle", "configMap": {"name": "authorities"}} in pod["spec"]["volumes"], part
+    for component, pod in pods().items():
+        assert pod["metadata"]["labels"]["team"] == "storage", component
+        assert {"name": "keelfs-ca-bundle", "configMap": {"name": "authorities"}} in pod["spec"]["volumes"], component
         for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
-            names = [one["name"] for one in container.get("env", ())]
-            assert names.count("HTTPS_PROXY") == names.count("LEVEL") == (container["image"] == KEELFS), part
+            names = [variable["name"] for variable in container.get("env", ())]
+            assert names.count("HTTPS_PROXY") == names.count("LEVEL") == (container["image"] == KEELFS), component
 
 
-def test_the_options_of_a_part_win() -> None:
-    specs = {part: pod["spec"] for part, pod in pods().items()}
+def test_component_options_override_the_common_pod_options() -> None:
+    specs = {component: pod["spec"] for component, pod in pods().items()}
     assert {"name": "LEVEL", "value": "own"} in specs["meta"]["containers"][0]["env"]
     assert (specs["meta"].get("hostNetwork"), specs["controller"]["hostNetwork"]) == (None, True)
     assert specs["meta"]["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
     assert (specs["meta"]["priorityClassName"], specs["setup"]["priorityClassName"]) == ("keelfs-meta", "")
 
 
-def test_the_placement_of_all_pods_keeps_the_node_plugin_from_no_node() -> None:
-    node, controller = (pods()[part]["spec"] for part in ("node", "controller"))
+def test_the_common_node_selector_and_affinity_skip_the_node_plugin() -> None:
+    node, controller = (pods()[component]["spec"] for component in ("node", "controller"))
     assert (controller["nodeSelector"], "affinity" in controller) == ({"pool": "system"}, True)
     assert (node["nodeSelector"], "affinity" in node) == ({"kubernetes.io/os": "linux"}, False)
 
 
-def test_every_part_has_probes_and_no_two_parts_share_a_port() -> None:
-    servers = [pods()[part]["spec"]["containers"][0] for part in pods().keys() - {"setup", "check"}]
-    assert all(one.keys() >= {"startupProbe", "readinessProbe", "livenessProbe"} for one in servers)
-    ports = [port for one in servers for port in one["ports"]]
+def test_every_component_has_probes_and_its_own_ports() -> None:
+    servers = [pods()[component]["spec"]["containers"][0] for component in pods().keys() - {"setup", "check"}]
+    assert all(server.keys() >= {"startupProbe", "readinessProbe", "livenessProbe"} for server in servers)
+    ports = [port for server in servers for port in server["ports"]]
     assert len({port["containerPort"] for port in ports}) == len(ports)
-    opened = {port["port"] for rule in managed()["NetworkPolicy", "keelfs"]["spec"]["ingress"] for port in rule["ports"]}
-    assert {port["name"] for port in ports} == opened
+    allowed_ports = {port["port"] for rule in managed()["NetworkPolicy", "keelfs"]["spec"]["ingress"] for port in rule["ports"]}
+    assert {port["name"] for port in ports} == allowed_ports
 
 
-def test_the_node_plugin_and_the_webhook_understand_the_options_and_the_policy_admits_them() -> None:
+def test_pod_options_reach_the_node_plugin_webhook_and_admission_policy() -> None:
     options = PluginSettings.parse(managed()["ConfigMap", "keelfs-node"]["data"]["settings.json"].encode(), {}).pod_options
     assert (options.pod_labels, options.metrics_port) == ({"team": "storage"}, 7424)
-    assert {one["name"] for one in options.env} >= {"HTTPS_PROXY", "LEVEL", "TOKEN"}
+    assert {variable["name"] for variable in options.env} >= {"HTTPS_PROXY", "LEVEL", "TOKEN"}
     variables = managed()["ValidatingAdmissionPolicy", "keelfs-node"]["spec"]["variables"]
     assert {"name": "secrets", "expression": '["keelfs-csi","token"]'} in variables
-    [given] = [one for one in pods()["webhook"]["spec"]["containers"][0]["args"] if one.startswith("--additions=")]
-    names = {one["name"] for one in ContainerOptions.model_validate_json(given.partition("=")[2]).env}
+    [additions] = [
+        argument for argument in pods()["webhook"]["spec"]["containers"][0]["args"] if argument.startswith("--additions=")
+    ]
+    names = {variable["name"] for variable in ContainerOptions.model_validate_json(additions.partition("=")[2]).env}
     assert names == {"REQUESTS_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"}
 
 
-def test_the_check_of_the_kubelets_directory_says_what_is_wrong(tmp_path: Path) -> None:
+def test_the_kubelet_directory_check_suggests_the_right_path(tmp_path: Path) -> None:
     *shell, script = pods()["check"]["spec"]["containers"][0]["command"]
     assert pods()["node"]["spec"]["initContainers"] == pods()["check"]["spec"]["containers"]
     (tmp_path / "pods/ours").mkdir(parents=True)

@@ -32,7 +32,9 @@ BY_NAME = {"pathPattern": "${pvc.namespace}/${pvc.name}"}
 
 
 def problem(claim: Json) -> str:
-    return "".join(one["message"] for one in claim["status"].get("conditions", ()) if one["type"] == "keelfs.io/Problem")
+    return "".join(
+        condition["message"] for condition in claim["status"].get("conditions", ()) if condition["type"] == "keelfs.io/Problem"
+    )
 
 
 def wait_for_problem(namespace: Namespace, claim: str, text: str) -> None:
@@ -52,7 +54,7 @@ def no_controller(release: Release) -> Iterator[None]:
         release.wait()
 
 
-def test_a_claim_says_what_is_wrong_and_binds_once_that_is_mended(release: Release, namespace: Namespace) -> None:
+def test_a_claim_reports_a_misconfiguration_and_binds_once_it_is_fixed(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", **new_class(namespace, {"pathPattern": "shared"}))
     wait_for_event(namespace, "data", "claims would share a directory")
     new_class(namespace, {}, "of-${pvc.namespace}")
@@ -62,46 +64,48 @@ def test_a_claim_says_what_is_wrong_and_binds_once_that_is_mended(release: Relea
 
     release.namespace.delete("secret", f"of-{namespace.name}")
     namespace.delete("pvc", "data")
-    everywhere = release.cluster.namespace("")
-    eventually(lambda: "VolumeFailedDelete" in str(everywhere.events(volume["metadata"]["name"])), "the event")
+    all_namespaces = release.cluster.namespace("")
+    eventually(lambda: "VolumeFailedDelete" in str(all_namespaces.events(volume["metadata"]["name"])), "the event")
     copy_secret(release, "keelfs-csi", f"of-{namespace.name}")
     wait_until_gone(namespace, volume)
 
 
 def test_a_retained_directory_is_neither_deleted_nor_given_to_the_next_claim(release: Release, namespace: Namespace) -> None:
-    chosen = new_class(namespace, BY_NAME, reclaimPolicy="Retain")
-    namespace.claim("data", **chosen)
+    class_field = new_class(namespace, BY_NAME, reclaimPolicy="Retain")
+    namespace.claim("data", **class_field)
     volume = volume_of(namespace, "data")
     namespace.delete("pvc", "data")
     namespace.delete("pv", volume["metadata"]["name"])
-    namespace.claim("data", **chosen)
+    namespace.claim("data", **class_field)
     wait_for_event(namespace, "data", "was not created for this claim")
     namespace.delete("pvc", "data")
     assert quotas(release)[f"/named/{namespace.name}/data"] == 1 << 30
 
 
-def test_claims_end_without_a_controller_and_their_data_follows(release: Release, namespace: Namespace) -> None:
+def test_claims_deleted_while_no_controller_runs_are_cleaned_up_later(release: Release, namespace: Namespace) -> None:
     namespace.claim("data")
     volume = volume_of(namespace, "data")
     namespace.apply(snapshot("kept", "data"))
     content = namespace.wait("volumesnapshot", "kept", is_cut)["status"]["boundVolumeSnapshotContentName"]
     with no_controller(release):
-        namespace.delete("pv", volume["metadata"]["name"], wait=False)  # before its claim, the order that leaks data
+        namespace.delete("pv", volume["metadata"]["name"], wait=False)  # deleting the volume first risks leaking its data
         namespace.delete("pvc", "data")
         namespace.delete("volumesnapshot", "kept", wait=False)
     wait_until_gone(namespace, volume)
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert path_of(volume) not in quotas(release)
     assert "snapshot-" not in release.keelfs("file", "summary", "keel://localhost/main/claims/.csi/snapshots").stdout
-    assert path_of(volume) not in [one["former_path"] for one in snapshots(release)]
+    assert path_of(volume) not in [row["former_path"] for row in snapshots(release)]
 
 
 def test_many_claims_bind_while_the_leading_controller_is_killed(release: Release, namespace: Namespace) -> None:
-    chosen, names, began_s = new_class(namespace, BY_NAME), [f"claim-{number}" for number in range(40)], time.monotonic()
+    class_field = new_class(namespace, BY_NAME)
+    names = [f"claim-{number}" for number in range(40)]
+    began_s = time.monotonic()
     for name in names:
-        namespace.claim(name, "1Mi", **chosen)
+        namespace.claim(name, "1Mi", **class_field)
         if name == "claim-20":
-            volume_of(namespace, names[0])  # so there is a leader
+            volume_of(namespace, names[0])  # once a claim is bound, a controller leads
             leader = release.namespace.get("lease", "provisioner-csi-keelfs-io")["spec"]["holderIdentity"]
             pod = release.namespace.get("pod", leader)
             container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
@@ -116,10 +120,12 @@ def test_many_claims_bind_while_the_leading_controller_is_killed(release: Releas
     release.wait()
 
 
-def test_an_ephemeral_volume_waits_for_its_pod_and_goes_with_it(release: Release, namespace: Namespace) -> None:
-    places = [{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["node2"]}]}]
-    chosen = new_class(namespace, {"topology": "allowed"}, volumeBindingMode="WaitForFirstConsumer", allowedTopologies=places)
-    spec = chosen | {"accessModes": ["ReadWriteOncePod"], "resources": {"requests": {"storage": "1Gi"}}}
+def test_an_ephemeral_volume_is_created_and_deleted_with_its_pod(release: Release, namespace: Namespace) -> None:
+    topologies = [{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["node2"]}]}]
+    class_field = new_class(
+        namespace, {"topology": "allowed"}, volumeBindingMode="WaitForFirstConsumer", allowedTopologies=topologies
+    )
+    spec = class_field | {"accessModes": ["ReadWriteOncePod"], "resources": {"requests": {"storage": "1Gi"}}}
     namespace.pod("job", "unused", volumes=[{"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}}])
     namespace.wait_ready("job")
     namespace.sh("job", "echo scratch > /data/file")
@@ -130,15 +136,15 @@ def test_an_ephemeral_volume_waits_for_its_pod_and_goes_with_it(release: Release
 
 
 def test_a_claim_stays_on_the_node_of_its_first_pod(release: Release, namespace: Namespace) -> None:
-    chosen = new_class(namespace, {"topology": "first"}, volumeBindingMode="WaitForFirstConsumer")
+    class_field = new_class(namespace, {"topology": "first"}, volumeBindingMode="WaitForFirstConsumer")
     for node in release.cluster.nodes:
-        namespace.claim(node, **chosen)
+        namespace.claim(node, **class_field)
         namespace.pod(node, node, node=node)
         (term,) = volume_of(namespace, node)["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
         assert term["matchExpressions"][0]["values"] == [node]
 
 
-def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace) -> None:
+def test_deleting_a_claim_removes_its_dedicated_volume_and_objects(release: Release, namespace: Namespace) -> None:
     copy_secret(release, "keelfs-admin", namespace.name, **S3_KEYS)
     namespace.claim("data", **new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name))
     namespace.pod("job", "data", script="head -c 5000000 /dev/urandom > /data/file; sync /data/file")
@@ -155,9 +161,9 @@ def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace
 
 
 def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace: Namespace) -> None:
-    usual = release.namespace.get("deployment", "keelfs-controller")["spec"]["template"]["spec"]["containers"]
-    often = [usual[0] | {"args": [*usual[0]["args"], "--check-interval=2s"]}, *usual[1:]]
-    release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": often}}}})
+    original = release.namespace.get("deployment", "keelfs-controller")["spec"]["template"]["spec"]["containers"]
+    checking_often = [original[0] | {"args": [*original[0]["args"], "--check-interval=2s"]}, *original[1:]]
+    release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": checking_often}}}})
     try:
         namespace.claim("data", "1Mi")
         namespace.pod("job", "data", script="head -c 1000000 /dev/zero > /data/file; sync /data/file")
@@ -169,5 +175,5 @@ def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace:
         release.keelfs("quota", "unset", url)
         wait_for_problem(namespace, "data", "was moved or removed")
     finally:
-        release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": usual}}}})
+        release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": original}}}})
         release.wait()

@@ -1,4 +1,4 @@
-"""The life of a claim, with real pods."""
+"""The lifecycle of a claim, with real pods."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 
 
-def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, namespace: Namespace) -> None:
+def test_a_claim_can_be_expanded_snapshotted_restored_cloned_and_deleted(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "2Mi")
     namespace.pod("writer", "data", securityContext={"runAsUser": 1000})
     namespace.wait_ready("writer")
@@ -40,14 +40,12 @@ def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, name
     for kind, names in {"pod": ("writer", "reader"), "pvc": ("data", *copies), "volumesnapshot": ("before",)}.items():
         for name in names:
             namespace.delete(kind, name, wait=False)
-    eventually(lambda: not any(namespace.get("pv", one["metadata"]["name"]) for one in volumes), "the end of the volumes")
+    eventually(lambda: not any(namespace.get("pv", volume["metadata"]["name"]) for volume in volumes), "the end of the volumes")
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert not quotas(release).keys() & set(map(path_of, volumes))
 
 
-def test_a_read_only_claim_mounts_its_snapshot_and_outlives_the_volumesnapshot_and_the_source(
-    release: Release, namespace: Namespace
-) -> None:
+def test_a_read_only_claim_outlives_its_volumesnapshot_and_source_claim(release: Release, namespace: Namespace) -> None:
     namespace.claim("data")
     namespace.pod("writer", "data")
     namespace.wait_ready("writer")
@@ -62,30 +60,30 @@ def test_a_read_only_claim_mounts_its_snapshot_and_outlives_the_volumesnapshot_a
     directory, _, name = path_of(reader).partition("/.snapshots/")
     assert directory == path_of(source)
 
-    for kind, one in (("pod", "writer"), ("volumesnapshot", "v1"), ("pvc", "data")):
-        namespace.delete(kind, one)
+    for kind, object_name in (("pod", "writer"), ("volumesnapshot", "v1"), ("pvc", "data")):
+        namespace.delete(kind, object_name)
     eventually(lambda: not namespace.get("pv", source["metadata"]["name"]), "the end of the source")
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the VolumeSnapshot")
     namespace.pod("late", "v1", node="node2")
     namespace.wait_ready("late")
     for pod in ("early", "late"):
         assert namespace.sh(pod, "cat /data/*; touch /data/new || echo refused").split() == ["old", "unread", "refused"]
-    assert [one["holds"] for one in snapshots(release) if one["name"] == name] == [["kubernetes"]]
+    assert [row["holds"] for row in snapshots(release) if row["name"] == name] == [["kubernetes"]]
 
-    for kind, one in (("pod", "early"), ("pod", "late"), ("pvc", "v1")):
-        namespace.delete(kind, one, wait=False)
+    for kind, object_name in (("pod", "early"), ("pod", "late"), ("pvc", "v1")):
+        namespace.delete(kind, object_name, wait=False)
     eventually(lambda: not namespace.get("pv", reader["metadata"]["name"]), "the end of the read-only claim")
-    assert name not in [one["name"] for one in snapshots(release)]
+    assert name not in [row["name"] for row in snapshots(release)]
 
 
-def test_a_claim_binds_while_another_namespace_creates_and_deletes_40(release: Release, namespace: Namespace) -> None:
-    """bench/pods.py measures how long it waits."""
+def test_a_claim_binds_while_another_namespace_churns_through_claims(release: Release, namespace: Namespace) -> None:
+    """This checks only that the claim binds. bench/pods.py measures how long that takes."""
 
     def bind(name: str) -> None:
         namespace.claim(name)
         volume_of(namespace, name)
 
-    bind("first")  # a provisioner leads
+    bind("first")  # waits until a provisioner is the leader
     busy = release.cluster.new_namespace()
     for number in range(40):
         busy.claim(f"old-{number}", "1Mi")
@@ -97,5 +95,7 @@ def test_a_claim_binds_while_another_namespace_creates_and_deletes_40(release: R
     bind("during-both")
     paths |= {path_of(volume_of(busy, f"new-{number}")) for number in range(40)}
     busy.delete("namespace", busy.name)
-    eventually(lambda: busy.name not in str([one["spec"].get("claimRef") for one in busy.list("pv")]), "the end of the volumes")
+    eventually(
+        lambda: busy.name not in str([volume["spec"].get("claimRef") for volume in busy.list("pv")]), "the end of the volumes"
+    )
     assert not paths & quotas(release).keys()

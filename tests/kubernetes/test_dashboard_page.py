@@ -1,4 +1,4 @@
-"""The chart's dashboard names real faults."""
+"""The chart's dashboard diagnoses faults in a real cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DASHBOARD = "deployment/keelfs-dashboard"
 
 @contextlib.contextmanager
 def forwarded(kubernetes, release):
-    """Returns a function that gives the text of a page for a login."""
+    """Forward the dashboard's port, and yield a function that returns a page's text for a login token and a path."""
     eventually(lambda: "the dashboard is at" in logs(release), "the dashboard")
     site, command = kubernetes.site, ["kubectl", "--namespace=keelfs", "port-forward", DASHBOARD, ":7430"]
     with site.network():
@@ -51,7 +51,7 @@ def logs(release):
     return release.namespace.kubectl("logs", DASHBOARD).stdout
 
 
-def test_each_fault_gets_its_cause(kubernetes, release, namespace):
+def test_the_dashboard_shows_the_cause_of_each_claim_fault(kubernetes, release, namespace):
     secret = "csi.storage.k8s.io/{}-secret-name".format
     faults = {
         "secret": ({secret("provisioner"): "missing"}, "The Secret is missing or wrong"),
@@ -65,7 +65,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
         "full": ({}, "The claim is full"),
         "nearly": ({}, "The claim is nearly full"),
     }
-    earlier = len(kubernetes.audit())
+    audit_start = len(kubernetes.audit())
     release.install({"dashboard": {"enabled": True}, "certificates": {"clients": ["stranger"]}})
     try:
         for name, (changes, _) in faults.items():
@@ -89,8 +89,10 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
                 assert not re.search("Nothing to do|keelfs quota set", page), page
             assert re.search(rf"{namespace.name}/ ?nearly on node\d", page := text(operator, "/sessions")), page
         assert "login?code" not in logs(release)
-        asked = [one for one in kubernetes.audit()[earlier:] if one.get("userAgent", "").startswith("keelfs-dashboard")]
-        assert len({one["auditID"] for one in asked if one["verb"] == "list"}) == 7
+        requests = [
+            event for event in kubernetes.audit()[audit_start:] if event.get("userAgent", "").startswith("keelfs-dashboard")
+        ]
+        assert len({event["auditID"] for event in requests if event["verb"] == "list"}) == 7
     finally:
         for name in faults:
             namespace.delete("pod", f"{name}-pod", wait=False)

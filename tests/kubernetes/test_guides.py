@@ -1,4 +1,4 @@
-"""The two guides for Kubernetes work word by word on a fresh cluster: all their blocks that begin with ```console kubernetes.
+"""The two Kubernetes guides work verbatim on a fresh cluster. The tests run all blocks that begin with ```console kubernetes.
 
 Only the names that a reader must replace are replaced. The image goes through a real registry.
 """
@@ -12,7 +12,7 @@ import pytest
 
 from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow
-from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
+from tests.kubernetes.guide_shell import LARGE_JOBS, PLACEHOLDERS, in_shell
 from tests.kubernetes.harness import registry
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.site import ROOT
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.full
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
 
 
-def checkout(place: Path) -> Path:
-    """One in which `make image` may write."""
+def checkout(directory: Path) -> Path:
+    """Build a checkout of symbolic links in `directory`, where `make image` may write."""
     for name in ("Makefile", ".ci", "keelfs", "packaging"):
-        (place / name).symlink_to(ROOT / name)
-    return place
+        (directory / name).symlink_to(ROOT / name)
+    return directory
 
 
 @pytest.mark.parametrize("guide", [*GUIDES, LARGE_JOBS])
@@ -37,8 +37,8 @@ def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
 
 @pytest.mark.examples(page=GUIDES[0])
 @pytest.mark.examples(page=GUIDES[1])
-def test_a_reader_can_follow_both_guides(own_kubernetes: Kubernetes, home: Path) -> None:
+def test_both_kubernetes_guides_work_as_written(own_kubernetes: Kubernetes, home: Path) -> None:
     site = own_kubernetes.site
     start = f"cd {checkout(home)}; export BASE=mmdebstrap; PATH=$PATH:{registry.start(site)}"
     for guide in GUIDES:
-        follow(blocks_of(guide, "kubernetes"), partial(in_shell, site, start), READERS_OWN)
+        follow(blocks_of(guide, "kubernetes"), partial(in_shell, site, start), PLACEHOLDERS)

@@ -29,8 +29,8 @@ def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
     try:
         cluster, keeper = start_keeper(outlives_us=False)
         with keeper:
-            assert home in [each.point for each in linux.mounts()]
-            assert home not in [each.point for each in linux.mounts(cluster.site.pid)]
+            assert home in [mount.point for mount in linux.mounts()]
+            assert home not in [mount.point for mount in linux.mounts(cluster.site.pid)]
     finally:
         linux.detach(home)
     assert not cluster.site.directory.exists()
@@ -51,7 +51,7 @@ def test_a_cluster_is_removed_after_a_sigkill_of_its_owner() -> None:
 
 
 @pytest.mark.full
-def test_the_workload_has_its_tools_and_a_node_comes_back_after_a_power_loss(own_kubernetes: Kubernetes) -> None:
+def test_workload_tools_run_and_a_node_recovers_from_a_power_loss(own_kubernetes: Kubernetes) -> None:
     namespace = own_kubernetes.new_namespace()
     namespace.pod("tools", node="node2", restartPolicy="Always")
     namespace.wait_ready("tools")

@@ -38,14 +38,14 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("machine_name", ["x86_64", "aarch64"])
 def test_the_lock_has_wheels_for_each_platform_of_the_image(machine_name: str, tmp_path: Path) -> None:
-    """The image has no compiler. It has Debian 12's Python and glibc. This asks the package index."""
+    """The image has Debian 12's Python and glibc, but no compiler. This test queries the package index."""
     platform = ("--python-version=3.11", f"--python-platform={machine_name}-manylinux_2_36", "--only-binary=:all:")
     locked = ("--no-deps", "--require-hashes", f"--requirements={_LOCK}", "--no-binary=pysyncobj")  # it is pure Python
     run(Path(sys.executable).with_name("uv"), "pip", "install", "--dry-run", f"--target={tmp_path}", *platform, *locked)
 
 
 def test_the_build_prunes_only_libraries_that_it_has_installed() -> None:
-    """`find` fails for a directory that does not exist, and so did the build."""
+    """Regression: the build failed, because `find` fails on a directory that does not exist."""
     pruned = re.findall(r"(\w+)/data\b", (ROOT / "packaging" / "Containerfile").read_text())
     assert pruned
     assert set(pruned) <= set(re.findall(r"^(\S+)==", _LOCK.read_text(), re.MULTILINE))
@@ -59,12 +59,12 @@ def test_every_module_loads_from_bytecode_as_an_ordinary_user(namespace: Namespa
 
 @pytest.mark.full
 @pytest.mark.usefixtures("machine")
-def test_two_builds_from_one_base_give_the_same_bytes(home: Path) -> None:
+def test_the_image_build_is_reproducible(home: Path) -> None:
     ids = []
     for umask, zone in (("022", "UTC"), ("077", "Asia/Tokyo")):
-        built = run("sh", "-c", f'umask {umask}; TZ={zone} exec "$@"', "sh", *BUILD, "--quiet", "--no-cache").split()[-1]
-        run("buildah", "push", "--quiet", built, f"docker-archive:{home}/{umask}.tar")
-        run("buildah", "rmi", built)
-        ids.append(built)
+        image_id = run("sh", "-c", f'umask {umask}; TZ={zone} exec "$@"', "sh", *BUILD, "--quiet", "--no-cache").split()[-1]
+        run("buildah", "push", "--quiet", image_id, f"docker-archive:{home}/{umask}.tar")
+        run("buildah", "rmi", image_id)
+        ids.append(image_id)
     assert ids[0] == ids[1]
     assert (home / "022.tar").stat().st_size < _SIZE_MAX

@@ -1,4 +1,4 @@
-"""The guide for Indexed Jobs works word by word, and its import outlasts a kill."""
+"""The guide for Indexed Jobs works verbatim, and its import survives killed pods."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ import pytest
 from keelfs import __version__
 from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow, with_names
-from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
+from tests.kubernetes.guide_shell import LARGE_JOBS, PLACEHOLDERS, in_shell
 from tests.kubernetes.harness import containers
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import Release
 
-#: All but the times of directories, which are those of the import.
+#: Describes a tree, except for the times of directories, which depend on when the import ran.
 DESCRIBE = r"cd /data/{}; (find . -printf '%p %y %m %U %G %n\n'; find . -type f -printf '%p %T@ ' -exec md5sum {{}} \;) | sort"
 
 
 @pytest.mark.full
 @pytest.mark.examples(page=LARGE_JOBS)
-def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_import(release: Release) -> None:
+def test_the_large_jobs_guide_works_and_an_import_survives_killed_parts(release: Release) -> None:
     cluster, lake = release.cluster, f"keelfs/lake-{secrets.token_hex(3)}"
     team = cluster.namespace("datasets")
-    own = READERS_OWN | {"my-lake": lake, f"registry.example.org/keelfs:{__version__}": containers.KEELFS}
-    own["cache_group=datasets"] = "cache_group=datasets, group_timeout=20s"  # for a busy machine
+    placeholders = PLACEHOLDERS | {"my-lake": lake, f"registry.example.org/keelfs:{__version__}": containers.KEELFS}
+    placeholders["cache_group=datasets"] = "cache_group=datasets, group_timeout=20s"  # for a busy machine
 
     def shell(script: str) -> str:
         return team.kubectl("exec", "daemonset/cache", "--", "sh", "-ec", script).stdout
 
     *steps, clean_up = blocks_of(LARGE_JOBS, "kubernetes")
-    follow(steps, partial(in_shell, cluster.site, ""), own)
+    follow(steps, partial(in_shell, cluster.site, ""), placeholders)
     assert {pod["spec"]["nodeName"] for pod in team.list("pod", "job-name")} == cluster.nodes.keys()
     names, function = "".join(f"{step.command}\n" for step in steps[1].steps), steps[3].steps[0].command + "\n"
 
     def run(script: str) -> None:
-        cluster.site.run("bash", "-e", "-o", "pipefail", "-c", with_names(names + script, own), limit_s=900)
+        cluster.site.run("bash", "-e", "-o", "pipefail", "-c", with_names(names + script, placeholders), limit_s=900)
 
     team.patch("secret", "bucket", {"stringData": {"KEELFS_UPLOAD_LIMIT": "10KiB"}})  # small files pass, and shards wait
     with ThreadPoolExecutor() as pool:
@@ -46,7 +46,9 @@ def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_impor
         team.patch("secret", "bucket", {"data": {"KEELFS_UPLOAD_LIMIT": None}})
 
         def kill_slow_parts() -> bool:
-            """Also one that starts late with the old Secret."""
+            """Kill each pod that has the upload limit, even if it started late with the old Secret. Returns whether the Job is
+            done.
+            """
             for pod in team.list("pod", "job-name=killed", "status.phase=Running"):
                 name = pod["metadata"]["name"]
                 if team.exec(name, "printenv", "KEELFS_UPLOAD_LIMIT", check=False).stdout:
@@ -57,11 +59,11 @@ def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_impor
 
         eventually(kill_slow_parts, "the end of the Job", 400)
         job.result()
-    ends = [pod["status"]["containerStatuses"][0]["state"]["terminated"] for pod in team.list("pod", "job-name=killed")]
-    assert {one["exitCode"] for one in ends} == {0, 137}
+    terminations = [pod["status"]["containerStatuses"][0]["state"]["terminated"] for pod in team.list("pod", "job-name=killed")]
+    assert {termination["exitCode"] for termination in terminations} == {0, 137}
 
     run(function.replace("parts=3", "parts=1") + 'in_parts whole import "$bucket" $claim/whole')
     whole = shell(DESCRIBE.format("whole"))
     assert len(whole.splitlines()) == 203
     assert shell(DESCRIBE.format("killed")) == shell(DESCRIBE.format("copy")) == whole
-    follow([steps[1], clean_up], partial(in_shell, cluster.site, ""), own)
+    follow([steps[1], clean_up], partial(in_shell, cluster.site, ""), placeholders)

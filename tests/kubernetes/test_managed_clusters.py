@@ -38,12 +38,12 @@ print(requests.get(f"{dav}/a", auth=login).text, s3.get_object(Bucket="analytics
 
 @pytest.fixture(scope="module")
 def managed(kubernetes: Kubernetes, release: Release) -> Iterator[Release]:
-    """The shared release, with every part and most options."""
+    """The shared release, with every component and most options."""
     guide = re.search(r"keys.toml=/dev/stdin <<END\n(.*?)END", (ROOT / "docs/guides/gateway.md").read_text(), re.DOTALL)
     assert guide
     authority = (kubernetes.site.directory / "ca.crt").read_text()
-    release.namespace.claim("gateway")  # gives a directory that anybody may write
-    claim = release.namespace.wait("persistentvolumeclaim", "gateway", lambda found: found["spec"].get("volumeName"))
+    release.namespace.claim("gateway")  # creates a world-writable directory
+    claim = release.namespace.wait("persistentvolumeclaim", "gateway", lambda pvc: pvc["spec"].get("volumeName"))
     directory = f"claims/{claim['spec']['volumeName']}"
     keys = guide[1].replace("$SECRET", _SECRET).replace("$DIRECTORY", directory)
     release.namespace.apply(
@@ -75,26 +75,26 @@ def _object(kind: str, name: str, **fields: object) -> dict[str, object]:
 
 
 def test_the_gateways_serve_a_put_and_a_get(managed: Release) -> None:
-    done = managed.namespace.exec("keelfs-meta-0", "python3", "-c", _PUT_AND_GET, _SECRET)
-    assert done.stdout == "over S3, over WebDAV\n"
+    process = managed.namespace.exec("keelfs-meta-0", "python3", "-c", _PUT_AND_GET, _SECRET)
+    assert process.stdout == "over S3, over WebDAV\n"
 
 
-def test_every_part_answers_its_probes_and_metrics(managed: Release, namespace: Namespace) -> None:
+def test_every_component_serves_its_probes_and_metrics(managed: Release, namespace: Namespace) -> None:
     namespace.claim("data")  # so that a controller has a call to count
     namespace.wait("persistentvolumeclaim", "data", lambda claim: claim["spec"].get("volumeName"))
-    counting = set()
-    for part in ("meta", "controller", "node", "webhook", "dashboard", "s3", "webdav"):
-        pods = list(filter(is_ready, managed.namespace.list("pod", f"app.kubernetes.io/component={part}")))
-        assert pods, part
+    with_call_counts = set()
+    for component in ("meta", "controller", "node", "webhook", "dashboard", "s3", "webdav"):
+        pods = list(filter(is_ready, managed.namespace.list("pod", f"app.kubernetes.io/component={component}")))
+        assert pods, component
         for pod in pods:
             origin = f"http://{pod['status']['podIP']}:{pod['metadata']['annotations']['prometheus.io/port']}"
             live, ready, metrics = (
                 managed.namespace.exec("keelfs-meta-0", "python3", "-c", _GET, f"{origin}/{path}").stdout
                 for path in ("live", "ready", "metrics")
             )
-            assert (live.strip(), ready.strip(), "keelfs_build_info{" in metrics) == ("alive", "ready", True), part
-            counting |= {part} if "keelfs_csi_calls_total{" in metrics else set()
-    assert counting == {"controller", "node"}
+            assert (live.strip(), ready.strip(), "keelfs_build_info{" in metrics) == ("alive", "ready", True), component
+            with_call_counts |= {component} if "keelfs_csi_calls_total{" in metrics else set()
+    assert with_call_counts == {"controller", "node"}
 
 
 def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, namespace: Namespace) -> None:
@@ -105,8 +105,8 @@ def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, names
     pod = mount.serving()
     name = pod["metadata"]["name"]
     assert (pod["metadata"]["labels"]["app.kubernetes.io/part-of"], pod["spec"]["hostNetwork"]) == ("storage", True)
-    inside = managed.namespace.sh(name, "echo $FROM_SECRET $HTTPS_PROXY; head -n 1 $REQUESTS_CA_BUNDLE")
-    assert inside == f"{S3_KEYS['AWS_ACCESS_KEY_ID']} {_PROXY}\n-----BEGIN CERTIFICATE-----"
+    output = managed.namespace.sh(name, "echo $FROM_SECRET $HTTPS_PROXY; head -n 1 $REQUESTS_CA_BUNDLE")
+    assert output == f"{S3_KEYS['AWS_ACCESS_KEY_ID']} {_PROXY}\n-----BEGIN CERTIFICATE-----"
 
     managed.namespace.delete("pod", name, wait=False)  # both pods have the node's host name
     assert mount.serving(after=0)["metadata"]["name"] != name
@@ -119,7 +119,7 @@ def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, names
 def test_a_wrong_kubelet_directory_fails_the_install_with_the_reason(own_kubernetes: Kubernetes) -> None:
     namespace = own_kubernetes.new_namespace("keelfs")
     wrong = "--set=node.kubeletDir=/var/lib/other-kubelet"
-    done = own_kubernetes.site.run("helm", "install", "keelfs", CHART, *EXAMPLE, wrong, "--timeout=60s", check=False)
-    assert done.returncode != 0
-    assert "node.kubeletDir is /var/lib/other-kubelet, which the kubelet of node" in done.stdout + done.stderr
+    process = own_kubernetes.site.run("helm", "install", "keelfs", CHART, *EXAMPLE, wrong, "--timeout=60s", check=False)
+    assert process.returncode != 0
+    assert "node.kubeletDir is /var/lib/other-kubelet, which the kubelet of node" in process.stdout + process.stderr
     assert not namespace.list("daemonset")

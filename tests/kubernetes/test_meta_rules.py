@@ -32,13 +32,13 @@ def changed(old: Secrets, new: Secrets) -> set[str]:
     return {name for name in new if new[name] != old.get(name)}
 
 
-def test_a_clients_secret_is_what_the_driver_needs() -> None:
+def test_a_client_secret_lists_the_servers_and_can_sign_tokens() -> None:
     secret = Secret.parse(issue(WANTED, {}, NOW_S)["keelfs-client-vision"])
     assert [server.host for server in secret.servers] == [f"keelfs-meta-{number}.storage.svc" for number in range(3)]
     assert secret.token("main", "claims", "label", NOW_S, 60)
 
 
-def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) -> None:
+def test_the_error_for_a_broken_store_names_the_chart_values_to_fix(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ClientError, match=r"object store does not work.*store\.url.*store\.secret"):
         setup.first_volume(
@@ -49,7 +49,7 @@ def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("volumes", "attempts"), [([], 2), (["older"], 0)])
-def test_only_a_new_cluster_gets_the_newest_format_even_if_a_pod_is_starting(
+def test_setup_finalizes_only_a_new_cluster_and_retries_while_a_pod_starts(
     monkeypatch: pytest.MonkeyPatch, volumes: list[str], attempts: int
 ) -> None:
     monkeypatch.setattr(setup, "formatting", Mock(find_volume=lambda *_: None))
@@ -59,13 +59,13 @@ def test_only_a_new_cluster_gets_the_newest_format_even_if_a_pod_is_starting(
     assert finalize.call_count == attempts
 
 
-def test_only_the_secret_of_the_ca_has_its_key() -> None:
+def test_only_the_ca_secret_contains_the_ca_key() -> None:
     issued = issue(WANTED, {}, NOW_S)
     assert [name for name, values in issued.items() if issued[issuing.CA]["ca.key"] in values.values()] == [issuing.CA]
     assert list(issued) == WANTED.secrets
 
 
-def test_certificates_are_renewed_when_a_third_of_their_time_is_left() -> None:
+def test_certificates_are_renewed_when_a_third_of_their_lifetime_is_left() -> None:
     first = issue(WANTED, {}, NOW_S)
     first["keelfs-csi"]["AWS_ACCESS_KEY_ID"] = "added by hand"
     assert issue(WANTED, first, NOW_S + 59 * DAY_S) == first
@@ -74,7 +74,7 @@ def test_certificates_are_renewed_when_a_third_of_their_time_is_left() -> None:
     assert renewed["keelfs-csi"]["AWS_ACCESS_KEY_ID"] == "added by hand"
 
 
-def test_more_replicas_get_certificates_and_the_old_ones_stay() -> None:
+def test_adding_replicas_issues_new_certificates_and_keeps_the_old_ones() -> None:
     three = issue(WANTED, {}, NOW_S)
     five = issue(replace(WANTED, replicas=5), three, NOW_S)
     assert three["keelfs-meta"].items() < five["keelfs-meta"].items()
@@ -91,7 +91,7 @@ def test_a_new_ca_is_first_trusted_and_then_signs() -> None:
     assert changed(trusted, signed) == LEAVES | {issuing.CA}
 
 
-def test_without_the_cas_key_no_second_ca_replaces_the_certificates() -> None:
+def test_supplied_certificates_are_kept_if_the_ca_key_is_missing() -> None:
     supplied = issue(WANTED, {}, NOW_S)
     del supplied[issuing.CA]
     assert issue(WANTED, supplied, NOW_S + 89 * DAY_S) == supplied
@@ -99,20 +99,24 @@ def test_without_the_cas_key_no_second_ca_replaces_the_certificates() -> None:
 
 @pytest.fixture
 def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
-    """Prepares tmp_path/node for the first pod, while no other pod answers."""
+    """A function that prepares tmp_path/node for the first pod, while no other pod answers."""
     for name, text in issue(WANTED, {}, NOW_S)["keelfs-meta"].items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o440)
     node = membership.settings_of("keelfs-meta-0", "storage", tmp_path)
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))
-        others = f"127.0.0.1:{deaf.getsockname()[1]}"
+    with socket.socket() as unreachable:
+        unreachable.bind(("127.0.0.1", 0))
+        others = f"127.0.0.1:{unreachable.getsockname()[1]}"
         (tmp_path / "objects").mkdir()
-        first = partial(membership.First, values=backups.Values([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key")
+        first = partial(
+            membership.FirstPodOptions, values=backups.Values([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key"
+        )
         yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, first(not may_found))
 
 
-def test_an_empty_disk_starts_no_second_cluster(prepare_alone: Callable[[bool], str], tmp_path: Path) -> None:
+def test_a_pod_with_an_empty_disk_does_not_create_a_second_cluster(
+    prepare_alone: Callable[[bool], str], tmp_path: Path
+) -> None:
     with pytest.raises(ClientError, match="starts no new cluster, because the ConfigMap"):
         prepare_alone(False)
     assert not (tmp_path / "node").exists()

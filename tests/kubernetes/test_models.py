@@ -14,7 +14,7 @@ from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow
-from tests.kubernetes.guide_shell import READERS_OWN, in_shell
+from tests.kubernetes.guide_shell import PLACEHOLDERS, in_shell
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
@@ -27,7 +27,8 @@ ENCRYPTION = "docs/guides/encrypt-a-volume.md"
 SMALL = {"meta": {"replicas": 1}, "controller": {"replicas": 1}}
 CACHE = "hostPath:/var/cache/keelfs"
 WRITE = "dd if=/dev/urandom of=/data/model bs=1M count={} conv=fsync,notrunc; md5sum </data/model"
-#: Prints the digest of one open descriptor, again and again. It drops the mount's pages, so only a copy can spare it a request.
+#: Repeatedly prints the digest of one open file. It drops the cached pages each time, so only passthrough can avoid a request
+#: to the mount.
 READER = """exec python3 -uc '
 import hashlib, os, time
 fd = os.open("/data/model", os.O_RDONLY)
@@ -48,17 +49,17 @@ def release(module_kubernetes: Kubernetes) -> Release:
 
 @pytest.fixture
 def team(release: Release) -> Iterator[Namespace]:
-    made = release.cluster.new_namespace()
-    yield made
-    made.delete("namespace", made.name, wait=False)
+    new_namespace = release.cluster.new_namespace()
+    yield new_namespace
+    new_namespace.delete("namespace", new_namespace.name, wait=False)
 
 
 def cache_of(mount: ClaimMount) -> Path:
-    [path] = (one["hostPath"]["path"] for one in mount.serving()["spec"]["volumes"] if one["name"] == "cache")
+    [path] = (volume["hostPath"]["path"] for volume in mount.serving()["spec"]["volumes"] if volume["name"] == "cache")
     return mount.release.cluster.nodes[mount.node].disk / path.lstrip("/")
 
 
-def test_the_mount_pods_of_two_nodes_form_a_group_that_serves_without_the_store(release: Release, team: Namespace) -> None:
+def test_mount_pods_form_a_cache_group_that_serves_without_the_store(release: Release, team: Namespace) -> None:
     storage_class(release, "group", ("cache_group=gpus", "group_timeout=20s"), cache=CACHE)
     team.claim("data", storageClassName="group")
     for node in ("node1", "node2"):
@@ -73,19 +74,17 @@ def test_the_mount_pods_of_two_nodes_form_a_group_that_serves_without_the_store(
     for offset in range(0, 96 << 20, PIECE_BYTES):  # a busy writer may leave blocks out
         team.sh("node1", f"getfattr -n {name_of(CacheAction.GROUP_FETCH, offset).decode()} /data/model")
     for node in ("node1", "node2"):
-        kept = sum(path.stat().st_size for path in cache_of(ClaimMount.of(release, team, "data", node)).rglob("*"))
-        assert 4 << 20 <= kept < 96 << 20, "each member owns some of the 24 blocks"
+        cached_bytes = sum(path.stat().st_size for path in cache_of(ClaimMount.of(release, team, "data", node)).rglob("*"))
+        assert 4 << 20 <= cached_bytes < 96 << 20, "each member owns some of the 24 blocks"
     objects = release.cluster.site.directory / "minio/keelfs/main"
-    away = objects.rename(release.cluster.site.directory / "away")
+    hidden_objects = objects.rename(release.cluster.site.directory / "away")
     try:
         assert team.sh("node2", "md5sum </data/model") == digest
     finally:
-        away.rename(objects)
+        hidden_objects.rename(objects)
 
 
-def test_a_warmed_file_is_read_without_its_mount_pod_and_follows_changes_under_the_next(
-    release: Release, team: Namespace
-) -> None:
+def test_passthrough_reads_bypass_the_mount_pod_and_stay_fresh_after_a_takeover(release: Release, team: Namespace) -> None:
     storage_class(release, "models", ("passthrough=1GiB",), cache=CACHE, warmup="/")
     team.claim("data", storageClassName="models")
     team.pod("writer", "data", node="node1")
@@ -118,14 +117,14 @@ def test_a_warmed_file_is_read_without_its_mount_pod_and_follows_changes_under_t
 
 
 @pytest.mark.examples(page=ENCRYPTION)
-def test_an_encrypted_volume_as_in_the_guide_with_mount_pods_sidecars_and_a_rotation(
+def test_the_encryption_guide_works_with_mount_pods_sidecars_and_key_rotation(
     release: Release, team: Namespace, home: Path
 ) -> None:
     site, (*setup, rotation) = release.cluster.site, blocks_of(ENCRYPTION, "kubernetes")
     (home / "packaging").symlink_to(ROOT / "packaging")
     (home / "keelfs-values.yaml").write_text(site.run("helm", "get", "values", "keelfs", "-n", "keelfs", "-o", "yaml").stdout)
 
-    follow(setup, partial(in_shell, site, f"cd {home}"), READERS_OWN)
+    follow(setup, partial(in_shell, site, f"cd {home}"), PLACEHOLDERS)
     team.claim("data", storageClassName="vault")
     for node in ("node1", "node2"):
         team.pod(node, "data", node=node)
@@ -137,7 +136,7 @@ def test_an_encrypted_volume_as_in_the_guide_with_mount_pods_sidecars_and_a_rota
     assert not [path for path in objects if b"top secret" in path.read_bytes()]
 
     functions = "\n".join(step.command for step in setup[0].steps[:2])
-    follow([rotation], partial(in_shell, site, f"cd {home}\n{functions}"), READERS_OWN)
+    follow([rotation], partial(in_shell, site, f"cd {home}\n{functions}"), PLACEHOLDERS)
     mount = ClaimMount.of(release, team, "data", "node1")
     takeovers = mount.status()["takeovers"]
     release.namespace.delete("pod", mount.serving()["metadata"]["name"], wait=False)
@@ -153,13 +152,15 @@ def test_an_encrypted_volume_as_in_the_guide_with_mount_pods_sidecars_and_a_rota
     assert team.sh("sidecar", "cat /data/note", container="main") == "top secret\nagain"
 
     keys = [*(home / VOLUME_KEY).read_text().split(), *values(team.get("secret", "keelfs-token-data"))[VOLUME_KEY].split()]
-    assert len(set(keys)) == 4  # two, in base64 and in hex
+    assert len(set(keys)) == 4  # two keys, each in base64 and in hex
     public = _public(release)
     assert not [key for key in keys if key in public]
 
 
 def _public(release: Release) -> str:
-    """All pods and events, and the nodes' command lines, logs and state directories."""
+    """Return the text that must contain no key: all pods and events, and the nodes' command lines, logs and state
+    directories.
+    """
     files = "find /var/log /var/lib/kubelet/plugins -name mnt -prune -o -type f -size -9M -exec cat {} +"
     script = f"(cat /proc/[0-9]*/cmdline; {files}) 2>/dev/null | tr -cd '[:print:]'"
     on_nodes = "".join(node.run("sh", "-c", script).stdout for node in release.cluster.nodes.values())

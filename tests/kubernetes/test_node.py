@@ -16,7 +16,7 @@ from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_even
 
 def test_pods_with_and_without_user_namespaces_see_the_same_owners(release: Release, namespace: Namespace) -> None:
     runtimes = namespace.get("node", "node1")["status"].get("runtimeHandlers", ())
-    if not any(one.get("features", {}).get("userNamespaces") for one in runtimes):
+    if not any(runtime.get("features", {}).get("userNamespaces") for runtime in runtimes):
         pytest.skip("user namespaces need containerd 2 (docs/internals/testing.md)")
     storage_class(release, "mapped", ("idmap",))
     namespace.claim("data", storageClassName="mapped")
@@ -34,16 +34,17 @@ def test_pods_with_and_without_user_namespaces_see_the_same_owners(release: Rele
 
 def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "8Mi")
-    namespace.pod("isolated", "data", node="node1", hostUsers=False)  # it must not hold up the others
+    # This pod cannot start, and must not block the others.
+    namespace.pod("isolated", "data", node="node1", hostUsers=False)
     namespace.pod("ann", "data", node="node1", securityContext={"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000})
-    places = [
+    volume_mounts = [
         {"name": "data", "mountPath": "/data"},
         {"name": "data", "mountPath": "/part", "subPath": "part", "readOnly": True},
     ]
     bob = {
         "name": "main",
         "image": WORKLOAD,
-        "volumeMounts": places,
+        "volumeMounts": volume_mounts,
         "securityContext": {"runAsUser": 1002, "runAsGroup": 1002},
     }
     namespace.pod("bob", "data", node="node2", containers=[bob])
@@ -66,9 +67,10 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
 
     mounts = [ClaimMount.of(release, namespace, "data", node) for node in ("node1", "node2")]
     [pod] = mounts[0].pods()
-    script = "grep CapEff /proc/self/status; ! grep -l PRIVATE $(find /state -type f -size -100k)"  # the records are large
-    inside = release.namespace.sh(pod["metadata"]["name"], script)
-    assert inside.split() == ["CapEff:", "0" * 16]
+    # Skips the large records.
+    script = "grep CapEff /proc/self/status; ! grep -l PRIVATE $(find /state -type f -size -100k)"
+    output = release.namespace.sh(pod["metadata"]["name"], script)
+    assert output.split() == ["CapEff:", "0" * 16]
     _check_that_a_node_is_confined(release, pod)
 
     for name in ("ann", "bob", "isolated"):
@@ -77,56 +79,59 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
 
 
 def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
-    """With the token of the CSI node plugin on node1, which a compromised node has."""
+    """Assert that a compromised node cannot escalate its rights with the token of its CSI node plugin."""
     [driver] = release.namespace.list("pod", "app.kubernetes.io/component=node", "spec.nodeName=node1")
     token = release.namespace.sh(driver["metadata"]["name"], "cat /var/run/secrets/kubernetes.io/serviceaccount/token")
 
     def refusal(*words: str, stdin: str = "") -> str:
         return release.namespace.kubectl(f"--token={token}", *words, stdin=stdin, check=False).stderr
 
-    def creation(name: str, labels: Json | None = None, container: Json | None = None, **changes: object) -> Json:
+    def pod_variant(name: str, labels: Json | None = None, container: Json | None = None, **changes: object) -> Json:
         spec = copy.deepcopy(mount_pod["spec"]) | changes
         spec["containers"][0] |= container or {}
         return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": f"keelfs-mount-{name}", "labels": labels}, "spec": spec}
 
-    volumes, loot = mount_pod["spec"]["volumes"], {"name": "keelfs-admin"}
+    volumes, admin_secret = mount_pod["spec"]["volumes"], {"name": "keelfs-admin"}
     attempts = [
-        creation("elsewhere", nodeName="node2"),
-        creation("anywhere", nodeName=None, affinity=None),
-        creation(
+        pod_variant("elsewhere", nodeName="node2"),
+        pod_variant("anywhere", nodeName=None, affinity=None),
+        pod_variant(
             "near", nodeName=None, affinity=json.loads(json.dumps(mount_pod["spec"]["affinity"]).replace("node1", "node2"))
         ),
-        creation("account", serviceAccountName="keelfs-node"),
-        creation("service", {"app.kubernetes.io/name": "keelfs", "app.kubernetes.io/component": "meta"}),
-        creation("volume", volumes=[*volumes, {"name": "loot", "secret": {"secretName": "keelfs-admin"}}]),
-        creation("claim", volumes=[*volumes, {"name": "loot", "persistentVolumeClaim": {"claimName": "data-keelfs-meta-0"}}]),
-        creation("variables", container={"envFrom": [{"secretRef": {"name": "keelfs-admin"}}]}),
-        creation("projected", volumes=[*volumes, {"name": "loot", "projected": {"sources": [{"secret": loot}]}}]),
-        creation("first", initContainers=[{"name": "a", "image": WORKLOAD, "envFrom": [{"secretRef": loot}]}]),
-        creation("pull", imagePullSecrets=[loot]),
-        creation("twice", imagePullSecrets=[loot, loot]),
+        pod_variant("account", serviceAccountName="keelfs-node"),
+        pod_variant("service", {"app.kubernetes.io/name": "keelfs", "app.kubernetes.io/component": "meta"}),
+        pod_variant("volume", volumes=[*volumes, {"name": "loot", "secret": {"secretName": "keelfs-admin"}}]),
+        pod_variant(
+            "claim", volumes=[*volumes, {"name": "loot", "persistentVolumeClaim": {"claimName": "data-keelfs-meta-0"}}]
+        ),
+        pod_variant("variables", container={"envFrom": [{"secretRef": {"name": "keelfs-admin"}}]}),
+        pod_variant("projected", volumes=[*volumes, {"name": "loot", "projected": {"sources": [{"secret": admin_secret}]}}]),
+        pod_variant("first", initContainers=[{"name": "a", "image": WORKLOAD, "envFrom": [{"secretRef": admin_secret}]}]),
+        pod_variant("pull", imagePullSecrets=[admin_secret]),
+        pod_variant("twice", imagePullSecrets=[admin_secret, admin_secret]),
     ]
     forged = {"manager": "kubectl-create", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1"}
     for number, fields in enumerate(([{}], [forged | {"fieldsV1": {"f:spec": {}}}], [forged | {"operation": "wrong"}])):
-        attempts.append(creation(f"hidden{number}", imagePullSecrets=[loot]))
+        attempts.append(pod_variant(f"hidden{number}", imagePullSecrets=[admin_secret]))
         attempts[-1]["metadata"]["managedFields"] = fields
-    # The API server merges the oldest of more than ten entries into one with this name, and thereby drops the caller's.
-    crowd = [forged | {"manager": f"m{n}", "time": f"{2100 if n else 2000}-01-01T00:00:00Z"} for n in range(10)]
-    crowded = creation("crowded", imagePullSecrets=[loot])
-    crowded["metadata"]["managedFields"] = [one | {"fieldsV1": {"f:spec": {"f:hostname": {}}}} for one in crowd]
+    # If managedFields has more than ten entries, the API server merges the oldest into one named "ancient-changes". That drops
+    # the entry of a caller with the same name.
+    managers = [forged | {"manager": f"m{n}", "time": f"{2100 if n else 2000}-01-01T00:00:00Z"} for n in range(10)]
+    crowded = pod_variant("crowded", imagePullSecrets=[admin_secret])
+    crowded["metadata"]["managedFields"] = [entry | {"fieldsV1": {"f:spec": {"f:hostname": {}}}} for entry in managers]
     words = "create", "--dry-run=server", "--validate=false", "--filename=-"
     assert "only the Secrets" in refusal(*words, "--field-manager=ancient-changes", stdin=json.dumps(crowded))
-    # What the webhooks of service meshes, monitoring agents and workload identities add.
-    added = creation(
+    # The policy must still allow what the webhooks of service meshes, monitoring agents and workload identities add.
+    mutated = pod_variant(
         "changed",
         {"app.kubernetes.io/managed-by": "other"},
         {"env": [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}]},
         initContainers=[{"name": "proxy", "image": WORKLOAD, "restartPolicy": "Always"}],
         volumes=[*volumes, {"name": "identity", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}],
     )
-    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [creation("allowed"), added, *attempts]})
-    said = refusal(*words, stdin=listed)
-    assert said.count("ValidatingAdmissionPolicy") == len(attempts), said
-    assert not [name for name in ("allowed", "changed") if f"keelfs-mount-{name}" in said], said
+    pod_list = json.dumps({"apiVersion": "v1", "kind": "List", "items": [pod_variant("allowed"), mutated, *attempts]})
+    stderr = refusal(*words, stdin=pod_list)
+    assert stderr.count("ValidatingAdmissionPolicy") == len(attempts), stderr
+    assert not [name for name in ("allowed", "changed") if f"keelfs-mount-{name}" in stderr], stderr
     assert "its own node" in refusal("delete", "--dry-run=server", "--wait=false", "pod", "keelfs-meta-0")
     assert "Forbidden" in refusal("get", "secret", "keelfs-admin")

@@ -20,7 +20,7 @@ from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class
 
 pytestmark = pytest.mark.full
 
-#: Each runs again and again until /tmp/stop exists, and its pod fails at the first error.
+#: Each workload repeats until /tmp/stop exists, and its pod fails at the first error.
 FIO: Final = (
     "fio --name=verify --filename=/data/fio --size=16m --rw=randwrite --bs=16k --rate=2m --ioengine=psync --fsync=128 "
     "--verify=crc32c --verify_fatal=1 --verify_state_save=0 --randseed=$((n + 1)) --output=/dev/null"
@@ -51,7 +51,7 @@ class Chaos:
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Reports the longest step of the training."""
+        """Run a phase of the test, and print the duration of the longest training step in it."""
         first = len(self.steps())
         yield
         self.progress()
@@ -65,12 +65,12 @@ class Chaos:
         """Wait for two more steps of the training."""
         steps = len(self.steps())
 
-        def has_moved() -> bool:
+        def has_progressed() -> bool:
             for pod in self.namespace.list("pod"):
                 assert is_ready(pod), self.namespace.logs(pod["metadata"]["name"])[-2000:]
             return len(self.steps()) > steps + 1
 
-        eventually(has_moved, "progress")
+        eventually(has_progressed, "progress")
 
     @contextlib.contextmanager
     def takeover(self, image: str = "") -> Iterator[None]:
@@ -87,20 +87,20 @@ class Chaos:
 
     @contextlib.contextmanager
     def without_driver(self) -> Iterator[None]:
-        ours = self.release.namespace
-        ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": "true"}}}}})
-        replicas = ours.get("deployment", "keelfs-controller")["spec"]["replicas"]
-        ours.patch("deployment", "keelfs-controller", {"spec": {"replicas": 0}})
+        system = self.release.namespace
+        system.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": "true"}}}}})
+        replicas = system.get("deployment", "keelfs-controller")["spec"]["replicas"]
+        system.patch("deployment", "keelfs-controller", {"spec": {"replicas": 0}})
         try:
-            eventually(lambda: not ours.list("pod", "app.kubernetes.io/component in (node,controller)"), "the driver's end")
+            eventually(lambda: not system.list("pod", "app.kubernetes.io/component in (node,controller)"), "the driver's end")
             yield
         finally:
-            ours.patch("deployment", "keelfs-controller", {"spec": {"replicas": replicas}})
-            ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": None}}}}})
+            system.patch("deployment", "keelfs-controller", {"spec": {"replicas": replicas}})
+            system.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": None}}}}})
             self.release.wait()
 
 
-def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, namespace: Namespace) -> None:
+def test_programs_see_no_errors_while_their_mount_crashes_or_is_upgraded(release: Release, namespace: Namespace) -> None:
     namespace.claim("data")
     namespace.pod("fio", "data", node="node1", script=repeated(FIO))
     namespace.pod("git", "data", node="node1", script=repeated(GIT, GIT_SOURCE))
@@ -141,14 +141,14 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
 
     for name in ("fio", "git", "training"):
         namespace.sh(name, "touch /tmp/stop")
-        pod = namespace.wait("pod", name, lambda found: found["status"]["phase"] != "Running")
+        pod = namespace.wait("pod", name, lambda resource: resource["status"]["phase"] != "Running")
         assert pod["status"]["phase"] == "Succeeded", namespace.logs(name)[-2000:]
         print(f"{name}: {len(namespace.logs(name).splitlines())} rounds without an error")
     print(*sorted({event for event in namespace.events("training") if event.startswith("Mount")}), sep="\n")
     eventually(lambda: not chaos.mount.pods(), "the end of the mount pod")
 
 
-def test_pods_of_a_node_without_power_start_elsewhere_and_nothing_stays(release: Release, namespace: Namespace) -> None:
+def test_a_claim_moves_to_another_node_after_a_power_loss_without_leftovers(release: Release, namespace: Namespace) -> None:
     """The node that loses its power is the one with fewer metadata pods."""
     metadata_nodes = [pod["spec"]["nodeName"] for pod in release.namespace.list("pod", "app.kubernetes.io/component=meta")]
     lost, other = sorted(release.cluster.nodes, key=metadata_nodes.count)
@@ -190,7 +190,7 @@ def test_pods_of_a_node_without_power_start_elsewhere_and_nothing_stays(release:
     assert not keelfs_mounts(release, lost)
 
 
-def test_a_node_is_drained_while_a_program_saves_its_state(release: Release, namespace: Namespace) -> None:
+def test_a_program_can_save_its_state_while_its_node_is_drained(release: Release, namespace: Namespace) -> None:
     """Only the test's pod and the mount pod are evicted. The class also has a cache on the node, and a warm-up."""
     storage_class(release, "cached", cache="hostPath:/var/cache/keelfs", warmup="/")
     namespace.claim("data", storageClassName="cached")
@@ -213,7 +213,7 @@ def test_a_node_is_drained_while_a_program_saves_its_state(release: Release, nam
     assert namespace.sh("reader", "wc -c </data/state") == "5000000"
 
 
-def test_the_pod_says_why_its_volume_cannot_be_mounted(release: Release, namespace: Namespace) -> None:
+def test_a_pod_event_explains_why_its_volume_cannot_be_mounted(release: Release, namespace: Namespace) -> None:
     secret = release.namespace.get("secret", "keelfs-csi")["data"]
     for name, servers in (("unreachable", "bG9jYWxob3N0Ojk="), ("usual", secret["servers"])):  # localhost:9
         namespace.apply(

@@ -15,20 +15,20 @@ from tests.kubernetes.harness.release import Release
 
 PODS: Final = 100
 CLAIMS: Final = 4
-IDLE_S: Final = 120  # the kubelet asks for the usage of each volume in this time
+IDLE_S: Final = 120  # long enough for the kubelet to query the usage of each volume
 _NODE: Final = "node1"
 
 
 class Audit:
-    """Counts the requests of the CSI node plugin on one node, and those with which its kubelet checks callers."""
+    """Counts the API requests of one node's CSI node plugin, and the reviews with which its kubelet authorizes callers."""
 
     def __init__(self, release: Release) -> None:
         self._cluster = release.cluster
-        self._seen = len(self._cluster.audit())
+        self._events_read = len(self._cluster.audit())
 
-    def since_last(self, what: str) -> Counter[str]:
-        events = self._cluster.audit()[self._seen :]
-        self._seen += len(events)
+    def since_last(self, label: str) -> Counter[str]:
+        events = self._cluster.audit()[self._events_read :]
+        self._events_read += len(events)
         counts: Counter[str] = Counter()
         for event in events:
             user, resource = event["user"], event.get("objectRef", {}).get("resource", event["requestURI"])
@@ -38,15 +38,16 @@ class Audit:
                 counts[f"{event['verb']} {resource}"] += 1
             elif user["username"] == f"system:node:{_NODE}" and resource.endswith("reviews"):
                 counts[f"kubelet: {resource}"] += 1
-        print(f"{what}: {dict(counts)}")
+        print(f"{label}: {dict(counts)}")
         return counts
 
 
 @pytest.mark.full
-def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release, namespace: Namespace) -> None:
+def test_a_node_with_a_hundred_pods_sends_few_api_requests(release: Release, namespace: Namespace) -> None:
     for number in range(CLAIMS):
         namespace.claim(f"data{number}")
-    audit, others = Audit(release), len(release.cluster.namespace().list("pod", fields=f"spec.nodeName={_NODE}"))
+    audit = Audit(release)
+    others = len(release.cluster.namespace().list("pod", fields=f"spec.nodeName={_NODE}"))
     assert others + PODS + CLAIMS <= int(namespace.get("node", _NODE)["status"]["capacity"]["pods"])
 
     # On a busy machine, containerd can run out of time while it starts a container.

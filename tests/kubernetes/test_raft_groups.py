@@ -31,13 +31,13 @@ def grown(module_kubernetes: Kubernetes) -> Release:
 
 
 def groups(release: Release) -> dict[str, int]:
-    return {one["name"]: one["group"] for one in json.loads(release.keelfs("volume", "list", "--json").stdout)}
+    return {volume["name"]: volume["group"] for volume in json.loads(release.keelfs("volume", "list", "--json").stdout)}
 
 
 def is_idle(release: Release) -> bool:
-    """Then the group with the fewest volumes gets the next one."""
-    listed = json.loads(release.keelfs("cluster", "group", "list", "--json").stdout)
-    return all(one["cpu"] is not None and one["cpu"] < 0.15 for one in listed)
+    """Return whether all Raft groups are idle. If so, a new volume goes to the group with the fewest volumes."""
+    rows = json.loads(release.keelfs("cluster", "group", "list", "--json").stdout)
+    return all(group["cpu"] is not None and group["cpu"] < 0.15 for group in rows)
 
 
 def signal_second_group(release: Release, pod: str, name: str) -> None:
@@ -52,26 +52,26 @@ def static_claim(namespace: Namespace, name: str, **attributes: str) -> None:
     namespace.claim(name, storageClassName="", volumeName=name)
 
 
-def test_claims_with_volumes_of_their_own_spread_over_the_groups(grown: Release) -> None:
+def test_claims_with_dedicated_volumes_spread_over_the_raft_groups(grown: Release) -> None:
     namespace, volumes = grown.cluster.new_namespace(), {}
     copy_secret(grown, "keelfs-admin", namespace.name, **S3_KEYS)
-    chosen = new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name)
+    class_field = new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name)
     for name in ("a", "b", "c", "d"):
         eventually(lambda: is_idle(grown), "idle groups")
-        namespace.claim(name, **chosen)
+        namespace.claim(name, **class_field)
         volumes[name] = volume_of(namespace, name)
-    places = groups(grown)
-    claims = {places[one["spec"]["csi"]["volumeAttributes"]["volume"]]: name for name, one in volumes.items()}
+    group_of_volume = groups(grown)
+    claims = {group_of_volume[volume["spec"]["csi"]["volumeAttributes"]["volume"]]: name for name, volume in volumes.items()}
     assert claims.keys() == {1, 2}
     namespace.pod("job", claims[2], script="head -c 5000000 /dev/urandom > /data/file; sync /data/file")
     namespace.wait("pod", "job", lambda item: item["status"]["phase"] == "Succeeded")
     namespace.delete("namespace", namespace.name, wait=False)
     for volume in volumes.values():
         wait_until_gone(namespace, volume)
-    assert len(groups(grown)) == len(places) - len(volumes)
+    assert len(groups(grown)) == len(group_of_volume) - len(volumes)
 
 
-def test_a_pod_crosses_only_the_junctions_that_its_volume_names_and_outlives_its_mount_pod(grown: Release) -> None:
+def test_a_pod_crosses_only_listed_junctions_and_survives_a_mount_crash(grown: Release) -> None:
     namespace = grown.cluster.new_namespace()
     for name in ("models", "private"):
         grown.keelfs("format", f"{SERVER}/{name}", "--store", STORE, "--data-access", "presigned", "--group", "2")
@@ -99,7 +99,7 @@ def test_a_pod_writes_while_its_volume_moves_and_a_metadata_pod_loses_its_disk(g
     grown.keelfs("cluster", "verify")
 
 
-def test_a_pod_is_not_ready_while_a_group_misses_it_unless_that_group_is_lost(grown: Release) -> None:
+def test_a_pod_with_a_stalled_raft_group_is_unready_unless_the_group_is_down(grown: Release) -> None:
     signal_second_group(grown, PODS[2], "STOP")
     grown.namespace.wait("pod", PODS[2], lambda pod: not is_ready(pod))
     signal_second_group(grown, PODS[1], "STOP")

@@ -13,7 +13,7 @@ from tests.kubernetes.harness.api import Refused
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import eventually
 
-ASKS = {"keelfs.io/sidecar": "true"}
+SIDECAR_LABEL = {"keelfs.io/sidecar": "true"}
 FILE_SYSTEM, MOUNTER = "keelfs-fs-data", "keelfs-mounter"
 #: Keeps one file open, and stops at the first error.
 WRITER = "trap exit TERM; exec 3>>/data/log; while :; do echo line >&3; sync /data/log; sleep 0.2; done"
@@ -23,35 +23,37 @@ CLAIM_SPEC = {"storageClassName": "keelfs", "accessModes": ["ReadWriteMany"], "r
 @pytest.fixture
 def team(release, namespace):
     """A namespace that asks for sidecars, with the claim `data`."""
-    namespace.patch("namespace", namespace.name, {"metadata": {"labels": ASKS}})
+    namespace.patch("namespace", namespace.name, {"metadata": {"labels": SIDECAR_LABEL}})
     namespace.claim("data")
     return namespace
 
 
 def container(name, script, *mounts):
-    given = [{"name": "data", "mountPath": "/data"} | one for one in mounts or [{}]]
-    return {"name": name, "image": WORKLOAD, "command": ["sh", "-ec", script], "volumeMounts": given}
+    volume_mounts = [{"name": "data", "mountPath": "/data"} | overrides for overrides in mounts or [{}]]
+    return {"name": name, "image": WORKLOAD, "command": ["sh", "-ec", script], "volumeMounts": volume_mounts}
 
 
 def status_of(pod, name):
-    return next(one for one in pod["status"]["initContainerStatuses"] if one["name"] == name)
+    return next(status for status in pod["status"]["initContainerStatuses"] if status["name"] == name)
 
 
 def mounts_of(kubernetes, pod):
-    return [one for node in kubernetes.nodes.values() for one in node.mounts() if pod["metadata"]["uid"] in str(one.point)]
+    return [
+        mount for node in kubernetes.nodes.values() for mount in node.mounts() if pod["metadata"]["uid"] in str(mount.point)
+    ]
 
 
-def send(kubernetes, team, signal, *names):
-    """To all processes of these containers of the pod `app`. Returns when they run again."""
+def signal_containers(kubernetes, team, signal, *names):
+    """Signal all processes in these containers of the pod `app`. Returns a function that waits until they have restarted."""
     pod = team.get("pod", "app")
     before = [status_of(pod, name) for name in names]
-    kills = (f"ctr -n k8s.io tasks kill --all -s {signal} {one['containerID'].rpartition('/')[2]}" for one in before)
+    kills = (f"ctr -n k8s.io tasks kill --all -s {signal} {old['containerID'].rpartition('/')[2]}" for old in before)
     kubernetes.nodes[pod["spec"]["nodeName"]].run("sh", "-ec", "; ".join(kills))
     return lambda: team.wait(
         "pod",
         "app",
-        lambda now: all(
-            (new := status_of(now, one["name"]))["started"] and new["restartCount"] > one["restartCount"] for one in before
+        lambda current: all(
+            (new := status_of(current, old["name"]))["started"] and new["restartCount"] > old["restartCount"] for old in before
         ),
     )
 
@@ -61,7 +63,7 @@ def still_writes(team):
     eventually(lambda: team.sh("app", "stat -c %s /data/log", container="main") != size, "another line")
 
 
-def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kubernetes, release, team):
+def test_a_job_with_sidecars_stores_all_its_data_and_leaves_no_mounts(kubernetes, release, team):
     """The claim is not bound yet, and the last files are never synced."""
     write = "grep -q '/data fuse.keelfs' /proc/mounts; cat /data/first; mkdir /data/out"
     write += "; for n in $(seq 50); do seq 9999 >/data/out/$n; done"
@@ -73,7 +75,7 @@ def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kuberne
         "containers": [container("main", write)],
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
     }
-    job = {"backoffLimit": 0, "template": {"metadata": {"labels": ASKS}, "spec": pod}}
+    job = {"backoffLimit": 0, "template": {"metadata": {"labels": SIDECAR_LABEL}, "spec": pod}}
     team.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "job"}, "spec": job})
     assert team.wait("job", "job", lambda job: job["status"].get("succeeded") or job["status"].get("failed"))["status"].get(
         "succeeded"
@@ -88,27 +90,27 @@ def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kuberne
     eventually(lambda: not mounts_of(kubernetes, ended), "the end of the pod's mounts")
 
 
-def test_sidecars_pass_a_quota_and_a_limit_range_and_a_guaranteed_pod_stays_guaranteed(team):
-    def tried(main, **more):
+def test_sidecars_fit_quotas_and_limit_ranges_and_keep_the_qos_class(team):
+    def dry_run(main, **extra_spec):
         spec = {
             "containers": [container("main", "true") | {"resources": main}],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
         }
-        body = {"metadata": {"name": "dry", "labels": ASKS}, "spec": spec | more}
-        found = team.api.call("POST", team.api.path("pod", team.name) + "?dryRun=All", body)
-        assert found["spec"]["initContainers"][-1]["name"] == MOUNTER
-        return found
+        body = {"metadata": {"name": "dry", "labels": SIDECAR_LABEL}, "spec": spec | extra_spec}
+        admitted = team.api.call("POST", team.api.path("pod", team.name) + "?dryRun=All", body)
+        assert admitted["spec"]["initContainers"][-1]["name"] == MOUNTER
+        return admitted
 
-    def classes():
-        pods = tried(whole), tried(whole | {"requests": {"cpu": "500m"}}), tried({}, resources=whole)
-        assert pods[0]["spec"]["containers"][0]["resources"]["requests"] == whole["limits"]
-        return [one["status"]["qosClass"] for one in pods]
+    def qos_classes():
+        pods = dry_run(guaranteed), dry_run(guaranteed | {"requests": {"cpu": "500m"}}), dry_run({}, resources=guaranteed)
+        assert pods[0]["spec"]["containers"][0]["resources"]["requests"] == guaranteed["limits"]
+        return [pod["status"]["qosClass"] for pod in pods]
 
-    whole = {"limits": {"cpu": "1", "memory": "512Mi"}}
+    guaranteed = {"limits": {"cpu": "1", "memory": "512Mi"}}
     hard = {"limits.cpu": "8", "limits.memory": "16Gi", "requests.cpu": "8", "requests.memory": "16Gi"}
     team.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "compute"}, "spec": {"hard": hard}})
     team.wait("resourcequota", "compute", lambda quota: quota.get("status", {}).get("used"))
-    assert classes() == ["Guaranteed", "Burstable", "Guaranteed"]
+    assert qos_classes() == ["Guaranteed", "Burstable", "Guaranteed"]
 
     small = {"limits": {"cpu": "100m", "memory": "128Mi"}}  # the sidecars must start within their smallest limits
     main = container("main", "echo hello >/data/file; sync /data/file") | {"resources": small}
@@ -116,14 +118,21 @@ def test_sidecars_pass_a_quota_and_a_limit_range_and_a_guaranteed_pod_stays_guar
     ended = team.wait("pod", "app", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))["status"]
     assert (ended["phase"], ended["qosClass"]) == ("Succeeded", "Guaranteed")
 
-    bounds = {"type": "Container", "min": {"cpu": "300m"}, "max": whole["limits"], "maxLimitRequestRatio": {"memory": "1500m"}}
+    bounds = {
+        "type": "Container",
+        "min": {"cpu": "300m"},
+        "max": guaranteed["limits"],
+        "maxLimitRequestRatio": {"memory": "1500m"},
+    }
     team.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "sizes"}, "spec": {"limits": [bounds]}})
-    eventually(lambda: tried({}, resources=whole)["spec"]["containers"][0]["resources"]["limits"].get("memory"), "its defaults")
-    assert classes() == ["Guaranteed", "Burstable", "Guaranteed"]
+    eventually(
+        lambda: dry_run({}, resources=guaranteed)["spec"]["containers"][0]["resources"]["limits"].get("memory"), "its defaults"
+    )
+    assert qos_classes() == ["Guaranteed", "Burstable", "Guaranteed"]
 
 
 @pytest.mark.full
-def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kubernetes, team):
+def test_programs_only_pause_when_a_worker_or_sidecar_is_killed(kubernetes, team):
     team.pod("app", "data", script=WRITER, terminationGracePeriodSeconds=30)
     team.wait_ready("app")
     team.sh(
@@ -132,7 +141,7 @@ def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kuberne
     still_writes(team)
     assert status_of(team.get("pod", "app"), FILE_SYSTEM)["restartCount"] == 0
     for name in (FILE_SYSTEM, MOUNTER, FILE_SYSTEM):
-        send(kubernetes, team, "KILL", name)()
+        signal_containers(kubernetes, team, "KILL", name)()
         still_writes(team)
     pod = team.get("pod", "app")
     team.delete("pod", "app")
@@ -140,13 +149,13 @@ def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kuberne
 
 
 @pytest.mark.full
-def test_a_lost_mount_is_replaced_and_one_that_no_sidecar_unmounts_is_removed(kubernetes, team):
+def test_a_lost_sidecar_mount_is_replaced_and_an_abandoned_one_is_removed(kubernetes, team):
     team.pod("app", "data")
     team.wait_ready("app")
     team.sh("app", "echo kept >/data/file; sync /data/file /data", container="main")
-    send(kubernetes, team, "KILL", FILE_SYSTEM, MOUNTER)()
+    signal_containers(kubernetes, team, "KILL", FILE_SYSTEM, MOUNTER)()
     assert team.sh("app", "cat /data/file", container="main") == "kept"
-    send(kubernetes, team, "STOP", FILE_SYSTEM, MOUNTER)  # so they miss SIGTERM
+    signal_containers(kubernetes, team, "STOP", FILE_SYSTEM, MOUNTER)  # so they miss SIGTERM
     pod = team.get("pod", "app")
     team.delete("pod", "app")
     assert not mounts_of(kubernetes, pod)
@@ -156,7 +165,7 @@ def test_a_lost_mount_is_replaced_and_one_that_no_sidecar_unmounts_is_removed(ku
 
 
 @pytest.mark.full
-def test_several_claims_with_sub_paths_read_only_and_ephemeral(team):
+def test_sidecars_support_sub_paths_and_read_only_and_ephemeral_claims(team):
     team.claim("fixed")
     volumes = [
         {"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
@@ -181,7 +190,7 @@ def test_several_claims_with_sub_paths_read_only_and_ephemeral(team):
 
 
 @pytest.mark.full
-def test_tokens_are_renewed_also_for_a_deleted_claim_which_ends_with_its_last_pod(release, team):
+def test_a_deleted_claims_token_is_renewed_until_its_last_pod_is_gone(release, team):
     def token():
         return tokens.parse(base64.b64decode(team.get("secret", "keelfs-token-data")["data"]["token"]).decode())
 
@@ -207,8 +216,10 @@ def test_dry_runs_and_pods_that_pod_security_refuses_get_no_token(team):
         "containers": [container("main", "true")],
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
     }
-    tried = team.api.call("POST", team.api.path("pod", team.name) + "?dryRun=All", {"metadata": {"name": "dry"}, "spec": spec})
-    assert tried["spec"]["initContainers"][-1]["name"] == MOUNTER
+    admitted = team.api.call(
+        "POST", team.api.path("pod", team.name) + "?dryRun=All", {"metadata": {"name": "dry"}, "spec": spec}
+    )
+    assert admitted["spec"]["initContainers"][-1]["name"] == MOUNTER
     team.patch("namespace", team.name, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}})
     with pytest.raises(Refused, match=f"privileged.*{MOUNTER}"):
         team.pod("app", "data")
@@ -216,14 +227,14 @@ def test_dry_runs_and_pods_that_pod_security_refuses_get_no_token(team):
 
 
 @pytest.mark.full
-def test_without_the_webhook_only_pods_that_ask_for_sidecars_wait(release, team):
+def test_a_webhook_outage_blocks_only_pods_labeled_for_sidecars(release, team):
     release.namespace.patch("deployment", "keelfs-webhook", {"spec": {"replicas": 0}})
     try:
         eventually(lambda: not release.namespace.list("pod", "app.kubernetes.io/component=webhook"), "the end of the webhook")
         team.pod("unlabelled", "data")
         spec = team.get("pod", "unlabelled")["spec"]
         with pytest.raises(Refused, match="failed calling webhook"):
-            team.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "asks", "labels": ASKS}, "spec": spec})
+            team.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "asks", "labels": SIDECAR_LABEL}, "spec": spec})
     finally:
         release.install()
 
@@ -233,12 +244,12 @@ def test_the_webhook_can_neither_read_nor_write_other_secrets(release, team):
     def refusal(namespace, *words, stdin=""):
         return namespace.kubectl("--as=system:serviceaccount:keelfs:keelfs-webhook", *words, stdin=stdin, check=False).stderr
 
-    theirs = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keelfs-token-theirs"}}
-    team.apply(theirs)
+    foreign_secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keelfs-token-theirs"}}
+    team.apply(foreign_secret)
     assert "Forbidden" in refusal(team, "get", "secret", "keelfs-token-theirs")
     assert "Forbidden" in refusal(release.namespace, "get", "secret", "keelfs-admin")
     assert "may write only tokens" in refusal(team, "create", "secret", "generic", "other")
     path = team.api.path("secret", team.name, "keelfs-token-theirs")
     assert "immutable" in refusal(
-        team, "replace", f"--raw={path}", "-f", "-", stdin=json.dumps(theirs | {"type": "keelfs.io/token"})
+        team, "replace", f"--raw={path}", "-f", "-", stdin=json.dumps(foreign_secret | {"type": "keelfs.io/token"})
     )

@@ -21,22 +21,24 @@ from tests.kubernetes.stand_ins.provisioner import SWEEP_S
 
 def outcome(namespace: Namespace, name: str) -> Json:
     """The status of a VolumeSnapshot, once it is ready or has an error."""
-    return dict(namespace.wait("volumesnapshot", name, lambda one: is_cut(one) or at(one, "status", "error"))["status"])
+    return dict(
+        namespace.wait("volumesnapshot", name, lambda resource: is_cut(resource) or at(resource, "status", "error"))["status"]
+    )
 
 
 def import_snapshot(namespace: Namespace, name: str, handle: str) -> str:
-    """Returns the name of the content."""
+    """Import an existing snapshot by its handle, and return the name of its VolumeSnapshotContent."""
     content = f"{namespace.name}-{name}"
     spec = {"driver": "csi.keelfs.io", "deletionPolicy": "Delete", "volumeSnapshotClassName": "keelfs"}
-    place = {"source": {"snapshotHandle": handle}, "volumeSnapshotRef": {"namespace": namespace.name, "name": name}}
+    binding = {"source": {"snapshotHandle": handle}, "volumeSnapshotRef": {"namespace": namespace.name, "name": name}}
     namespace.apply(
-        {"apiVersion": f"{GROUP}/v1", "kind": "VolumeSnapshotContent", "metadata": {"name": content}, "spec": spec | place},
+        {"apiVersion": f"{GROUP}/v1", "kind": "VolumeSnapshotContent", "metadata": {"name": content}, "spec": spec | binding},
         snapshot(name, "") | {"spec": {"source": {"volumeSnapshotContentName": content}}},
     )
     return content
 
 
-def test_a_snapshot_that_was_refused_for_lack_of_room_can_be_deleted(release: Release, namespace: Namespace) -> None:
+def test_a_snapshot_that_was_refused_for_lack_of_space_can_be_deleted(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "8Mi")
     namespace.pod("writer", "data")
     namespace.wait_ready("writer")
@@ -56,8 +58,8 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     origin.pod("writer", "data", script="head -c 1048576 /dev/urandom > /data/file; sync /data/file")
     origin.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")
     origin.apply(snapshot("kept", "data"))
-    taken = origin.wait("volumesnapshot", "kept", is_cut)["status"]
-    first = taken["boundVolumeSnapshotContentName"]
+    original_status = origin.wait("volumesnapshot", "kept", is_cut)["status"]
+    first = original_status["boundVolumeSnapshotContentName"]
     handle = origin.patch("volumesnapshotcontent", first, {"spec": {"deletionPolicy": "Retain"}})["status"]["snapshotHandle"]
     origin.delete("namespace", origin.name)
     origin.delete("volumesnapshotcontent", first)
@@ -66,9 +68,9 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     content = import_snapshot(namespace, "right", handle)
     assert not outcome(namespace, "wrong")["readyToUse"]
     namespace.delete("volumesnapshot", "wrong")
-    found = namespace.wait("volumesnapshot", "right", is_cut)["status"]
-    assert (found["restoreSize"], found["creationTime"]) == ("1Gi", taken["creationTime"])
-    namespace.claim("restored", found["restoreSize"], dataSource=from_snapshot("right"))
+    imported_status = namespace.wait("volumesnapshot", "right", is_cut)["status"]
+    assert (imported_status["restoreSize"], imported_status["creationTime"]) == ("1Gi", original_status["creationTime"])
+    namespace.claim("restored", imported_status["restoreSize"], dataSource=from_snapshot("right"))
     volume_of(namespace, "restored")
 
     namespace.delete("volumesnapshot", "right", wait=False)
@@ -76,10 +78,10 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     secret = prefixed(SECRET_OF_CONTENT, {"name": "keelfs-csi", "namespace": "keelfs"})
     namespace.patch("volumesnapshotcontent", content, {"metadata": {"annotations": secret}})
     eventually(lambda: not namespace.get("volumesnapshot", "right"), "the end of the imported snapshot")
-    assert handle.rpartition("@")[2] not in [one["name"] for one in snapshots(release)]
+    assert handle.rpartition("@")[2] not in [row["name"] for row in snapshots(release)]
 
 
-def test_a_claim_of_the_restore_size_has_room_and_a_smaller_one_is_refused(release: Release, namespace: Namespace) -> None:
+def test_a_claim_of_the_restore_size_works_and_a_smaller_one_is_refused(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "8Mi")
     namespace.pod("writer", "data", script="head -c 1048576 /dev/urandom > /data/file; sync /data/file")
     namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")
@@ -102,7 +104,7 @@ def test_a_claim_of_the_restore_size_has_room_and_a_smaller_one_is_refused(relea
 
 @pytest.mark.full
 @pytest.mark.timeout(1500)
-def test_after_snapshots_are_switched_on_a_failed_restore_does_not_block_its_namespace(own_kubernetes: Kubernetes) -> None:
+def test_a_failed_restore_does_not_block_deletion_if_snapshots_were_enabled_late(own_kubernetes: Kubernetes) -> None:
     release, small = Release(own_kubernetes), {"meta": {"replicas": 1}, "webhook": {"enabled": False}}
     release.install(small | {"snapshotClass": {"enabled": False}})
     namespace = own_kubernetes.new_namespace()

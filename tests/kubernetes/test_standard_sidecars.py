@@ -1,4 +1,4 @@
-"""The standard CSI sidecars in the chart, and what the node plugin tells them. No cluster is needed."""
+"""The standard CSI sidecars in the chart, and what the node plugin reports to them. No cluster is needed."""
 
 from __future__ import annotations
 
@@ -24,42 +24,53 @@ from tests.kubernetes.stand_ins.objects import secret_in
 
 
 def arguments(manifests: str) -> dict[str, list[str]]:
-    """Of the driver's containers, by name."""
-    pods = [one for one in yaml.safe_load_all(manifests) if one and one["kind"] in ("Deployment", "DaemonSet")]
-    return {each["name"]: each.get("args", []) for one in pods for each in one["spec"]["template"]["spec"]["containers"]}
+    """Return the arguments of the driver's containers, by container name."""
+    pods = [
+        manifest for manifest in yaml.safe_load_all(manifests) if manifest and manifest["kind"] in ("Deployment", "DaemonSet")
+    ]
+    return {
+        container["name"]: container.get("args", [])
+        for manifest in pods
+        for container in manifest["spec"]["template"]["spec"]["containers"]
+    }
 
 
 @pytest.mark.full
-def test_each_sidecar_gets_only_flags_that_it_has() -> None:
-    found = arguments(MANIFESTS.read_text())
-    given = {role: flags.parse(role, found[role]) for role in ("provisioner", "resizer", "snapshotter", "registrar")}
-    assert all(given[role].leader_election for role in ("provisioner", "resizer", "snapshotter"))
-    assert given["provisioner"].extra_create_metadata
+def test_each_csi_sidecar_accepts_the_flags_from_the_chart() -> None:
+    container_args = arguments(MANIFESTS.read_text())
+    parsed = {role: flags.parse(role, container_args[role]) for role in ("provisioner", "resizer", "snapshotter", "registrar")}
+    assert all(parsed[role].leader_election for role in ("provisioner", "resizer", "snapshotter"))
+    assert parsed["provisioner"].extra_create_metadata
     with pytest.raises(SystemExit):
-        flags.parse("resizer", found["provisioner"])
+        flags.parse("resizer", container_args["provisioner"])
 
 
-def test_on_a_busy_node_the_controller_gets_as_much_cpu_as_a_metadata_pod() -> None:
-    """With a fifth of that, the provisioner lost its lease in a burst of claims."""
+def test_the_controller_requests_at_least_as_much_cpu_as_a_metadata_pod() -> None:
+    """Regression: with a fifth of that request, the provisioner lost its lease during a burst of claims on a busy node."""
     millicores = {
-        one["metadata"]["name"]: sum(
-            quantity(each["resources"]["requests"]["cpu"], 1000) for each in one["spec"]["template"]["spec"]["containers"]
+        manifest["metadata"]["name"]: sum(
+            quantity(container["resources"]["requests"]["cpu"], 1000)
+            for container in manifest["spec"]["template"]["spec"]["containers"]
         )
-        for one in yaml.load_all(MANIFESTS.read_text(), yaml.CSafeLoader)
-        if one and one["kind"] in ("Deployment", "StatefulSet")
+        for manifest in yaml.load_all(MANIFESTS.read_text(), yaml.CSafeLoader)
+        if manifest and manifest["kind"] in ("Deployment", "StatefulSet")
     }
     assert millicores["keelfs-controller"] >= millicores["keelfs-meta"]
 
 
-def test_the_defaults_need_no_snapshot_crds() -> None:
+def test_the_default_manifests_need_no_snapshot_crds() -> None:
     assert "apiVersion: snapshot." not in MANIFESTS.read_text()
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("tools")
-def test_switching_snapshots_on_restarts_the_provisioner_and_names_the_secret_for_imports() -> None:
+def test_enabling_snapshots_restarts_the_provisioner_and_sets_the_list_secret() -> None:
     off, on = (
-        {(one["kind"], one["metadata"]["name"]): one for one in yaml.load_all(text, yaml.CSafeLoader) if one}
+        {
+            (manifest["kind"], manifest["metadata"]["name"]): manifest
+            for manifest in yaml.load_all(text, yaml.CSafeLoader)
+            if manifest
+        }
         for text in (MANIFESTS.read_text(), rendered("snapshotClass.enabled=true"))
     )
     controller = "Deployment", "keelfs-controller"
@@ -71,10 +82,10 @@ def test_switching_snapshots_on_restarts_the_provisioner_and_names_the_secret_fo
 @pytest.mark.full
 @pytest.mark.usefixtures("tools")
 def test_both_plugins_advertise_topology_or_neither() -> None:
-    without, found = arguments(MANIFESTS.read_text()), arguments(rendered("topologyKeys={zone}"))
-    assert "topology" not in str(without["controller"] + without["node"])
-    assert "--topology" in found["controller"]
-    assert "--topology-key=zone" in found["node"]
+    defaults, with_topology = arguments(MANIFESTS.read_text()), arguments(rendered("topologyKeys={zone}"))
+    assert "topology" not in str(defaults["controller"] + defaults["node"])
+    assert "--topology" in with_topology["controller"]
+    assert "--topology-key=zone" in with_topology["node"]
 
 
 @pytest.mark.parametrize(
@@ -91,15 +102,19 @@ async def test_a_node_registers_and_returns_a_topology_if_it_advertises_one(
     async with (
         running(host, keys),
         grpc.aio.insecure_channel(f"unix:{path}") as plugin,
-        grpc.aio.insecure_channel(f"unix:{home}/csi.keelfs.io-reg.sock", [("grpc.initial_reconnect_backoff_ms", 100)]) as offer,
+        grpc.aio.insecure_channel(
+            f"unix:{home}/csi.keelfs.io-reg.sock", [("grpc.initial_reconnect_backoff_ms", 100)]
+        ) as registration,
         asyncio.TaskGroup() as tasks,
     ):
         registering = tasks.create_task(registrar.run(flags.parse("registrar", words)))
-        told = await offer.unary_unary("/pluginregistration.Registration/GetInfo")(b"", wait_for_ready=True, timeout=60)
-        offered = await csi_pb2_grpc.IdentityStub(plugin).GetPluginCapabilities(request)
+        plugin_info = await registration.unary_unary("/pluginregistration.Registration/GetInfo")(
+            b"", wait_for_ready=True, timeout=60
+        )
+        capabilities = await csi_pb2_grpc.IdentityStub(plugin).GetPluginCapabilities(request)
         info = await csi_pb2_grpc.NodeStub(plugin).NodeGetInfo(csi.NodeGetInfoRequest())
         registering.cancel()
-    assert told == b'\n\tCSIPlugin\x12\rcsi.keelfs.io\x1a\x02/p"\x051.0.0'
+    assert plugin_info == b'\n\tCSIPlugin\x12\rcsi.keelfs.io\x1a\x02/p"\x051.0.0'
     assert not (home / "csi.keelfs.io-reg.sock").exists()
-    assert offered == await IdentityService(topology=bool(segments)).GetPluginCapabilities(request, None)
+    assert capabilities == await IdentityService(topology=bool(segments)).GetPluginCapabilities(request, None)
     assert dict(info.accessible_topology.segments) == segments

@@ -1,4 +1,4 @@
-"""`helm upgrade` between two consecutive releases (tests/kit/real/releases.py), under an open file."""
+"""`helm upgrade` between two consecutive releases (tests/kit/real/releases.py), while a pod has a file open."""
 
 from __future__ import annotations
 
@@ -42,12 +42,14 @@ assert open("/data/log").read().split() == [str(number) for number in range(coun
 
 
 def load_image(cluster: Kubernetes, other: Path) -> None:
-    """Give the nodes this image with the code in `other`. That is much faster than a build with its own libraries."""
+    """Load a copy of this checkout's image, with the code from `other`, into the nodes. That is much faster than a
+    full build.
+    """
     context = other / "image"
     shutil.copytree(other / "keelfs", context / "keelfs")
     with containers.keelfs_image() as base:
-        built = run("buildah", "build", "--quiet", "--isolation=chroot", "--file=-", context, stdin=f"FROM {base}{_STEPS}")
-        image = built.split()[-1]
+        output = run("buildah", "build", "--quiet", "--isolation=chroot", "--file=-", context, stdin=f"FROM {base}{_STEPS}")
+        image = output.split()[-1]
         run("buildah", "push", "--quiet", image, f"docker-archive:{cluster.images}:{_OTHER}")
         run("buildah", "rmi", image)
     cluster.load_images()
@@ -58,7 +60,7 @@ def image_of(source: Path) -> str:
 
 
 def helm(cluster: Kubernetes, verb: str, source: Path) -> None:
-    """The guide's command. Unlike `Release.install`, it forces no conflicts."""
+    """Run Helm as the guide does. Unlike `Release.install`, this does not pass --force-conflicts."""
     values = {"store": {"url": STORE, "secret": "bucket"}, "meta": {"replicas": 1}, "snapshotClass": {"enabled": True}}
     values["image"] = {"tag": image_of(source).rpartition(":")[2]}
     words = ("keelfs", source / CHART, "-n", "keelfs", "-f", "-", "--wait", "--wait-for-jobs")
@@ -67,16 +69,18 @@ def helm(cluster: Kubernetes, verb: str, source: Path) -> None:
 
 @pytest.mark.full
 def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes, tmp_path: Path) -> None:
-    (old, new), release, work = releases(tmp_path / "other"), Release(own_kubernetes), own_kubernetes.new_namespace()
+    old, new = releases(tmp_path / "other")
+    release = Release(own_kubernetes)
+    work = own_kubernetes.new_namespace()
     load_image(own_kubernetes, tmp_path / "other")
     snapshots.install(own_kubernetes)
-    own = own_kubernetes.new_namespace("keelfs")
-    own.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
+    system = own_kubernetes.new_namespace("keelfs")
+    system.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
     helm(own_kubernetes, "install", old)
     work.claim("kept")
     work.claim("deleted")
     work.pod("writer", "kept", node="node1", script=f"python3 - <<'END'{_WRITER}END")
-    kept, deleted = volume_of(work, "kept"), volume_of(work, "deleted")
+    kept_volume, deleted_volume = volume_of(work, "kept"), volume_of(work, "deleted")
     work.wait_ready("writer")
     eventually(lambda: work.sh("writer", "ls /data"), "the open file")
     mount = ClaimMount.of(release, work, "kept", "node1")
@@ -94,8 +98,8 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
     assert mount.serving(image=image_of(new))["spec"]["priorityClassName"] == "keelfs-mount"
     eventually(lambda: len(mount.pods()) == 1, "the end of the old mount pod")
     work.wait("pvc", "kept", lambda claim: claim["status"]["capacity"] == {"storage": "2Gi"})
-    eventually(lambda: not work.get("pv", deleted["metadata"]["name"]), "the end of the volume")
-    assert quotas(release) == {path_of(kept): 2 << 30, path_of(volume_of(work, "new")): 1 << 30}
+    eventually(lambda: not work.get("pv", deleted_volume["metadata"]["name"]), "the end of the volume")
+    assert quotas(release) == {path_of(kept_volume): 2 << 30, path_of(volume_of(work, "new")): 1 << 30}
 
     size = work.sh("writer", "stat -c %s /data/log")
     eventually(lambda: work.sh("writer", "stat -c %s /data/log") != size, "a write through the new mount pod")
@@ -106,7 +110,7 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
     assert work.logs("newcomer") == "old\nnew\n"
 
     release.keelfs("cluster", "finalize")  # the guide's last step; the synthetic release needs it to release a hold
-    protected = work.wait("volumesnapshot", "before", lambda found: found["metadata"].get("finalizers"))
+    protected = work.wait("volumesnapshot", "before", lambda resource: resource["metadata"].get("finalizers"))
     content = protected["status"]["boundVolumeSnapshotContentName"]
     assert work.get("volumesnapshotcontent", content)
     work.delete("volumesnapshot", "before")

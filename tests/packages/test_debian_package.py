@@ -39,7 +39,7 @@ rm next/usr/lib/keelfs/packaged/keelfs/__pycache__/__init__.*
 dpkg-deb -Zzstd -z1 -b next keelfs.deb
 rm -r next
 """
-#: It holds one file open throughout, and ends at the first error.
+#: A write load that holds one file open throughout, and exits at the first error.
 _LOAD: Final = """
 mkdir /mnt/team/load && cd /mnt/team/load && exec 3>sums
 until [ -e /root/enough ]; do
@@ -64,13 +64,13 @@ class Hosts:
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900, check=False)
 
     def run(self, host: str, script: str) -> str:
-        done = self.attempt(host, "trap 'echo failed: $BASH_COMMAND' ERR\n" + script)
-        assert done.returncode == 0, done.stdout[-6000:] + done.stderr + self.attempt(host, "journalctl -n 30").stdout
-        return done.stdout
+        process = self.attempt(host, "trap 'echo failed: $BASH_COMMAND' ERR\n" + script)
+        assert process.returncode == 0, process.stdout[-6000:] + process.stderr + self.attempt(host, "journalctl -n 30").stdout
+        return process.stdout
 
     def follow(self, page: str) -> None:
-        own = {"https://s3.example.org": "http://s3.example.org"}
-        follow(blocks_of(page, "hosts"), lambda script: self.attempt("desk", script).stdout, own)
+        placeholders = {"https://s3.example.org": "http://s3.example.org"}
+        follow(blocks_of(page, "hosts"), lambda script: self.attempt("desk", script).stdout, placeholders)
 
     def reboot(self, host: str, first: str = "") -> None:
         self.attempt(host, f"touch /run/old-boot\n{first}\nsystemctl reboot")
@@ -94,7 +94,7 @@ def test_lintian_finds_no_error() -> None:
 @pytest.mark.examples(page="docs/guides/three-nodes.md")
 @pytest.mark.examples(page="docs/guides/mount-at-boot.md")
 @pytest.mark.examples(page="docs/guides/add-users.md")
-def test_the_guides_cluster_survives_reboots_and_a_removal(hosts: Hosts) -> None:
+def test_a_cluster_set_up_by_the_guides_survives_reboots_and_package_removal(hosts: Hosts) -> None:
     for host in (*_NODES, "desk"):
         hosts.run(host, _INSTALL)
     assert "--cache-size" in hosts.run("desk", "man keelfs mount")
@@ -148,14 +148,14 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
     hosts.reboot("n1", first="echo last >/mnt/team/last")
     hosts.run("n1", "soon mountpoint /mnt/team; cd /mnt/team/load; sha256sum --quiet -c sums; grep last ../last")
 
-    # The first server of the inventory must not found a second cluster.
+    # After losing its data, the first server of the inventory must not create a second cluster.
     hosts.run("n1", "systemctl stop keelfs-meta@n1; rm -r /var/lib/keelfs/n1")
     hosts.run("desk", f"{admin} grant revoke mount-n1 10.0.0.2")
     hosts.run("desk", f"{admin} cluster remove n1 10.0.0.2; {_PLAY} --limit n1")
     assert "mount-n1" not in hosts.run("desk", f"{admin} grant list 10.0.0.2"), "the playbook has undone a revocation"
     assert "3 of 3 voters" in hosts.run("desk", f"{admin} status --check 10.0.0.1")
 
-    # Nor must a server whose node has another name, as in a cluster that was set up by hand.
+    # The same holds if its node has another name than in the inventory, as in a cluster that was set up by hand.
     renamed = "sed '/ n[23]:/d; / n1:$/d; s/ n1: {/ one: {ansible_host: n1, /' -i inventory.yml; rm secrets/cluster-exists"
     hosts.attempt("desk", f"{renamed}; {_PLAY} --limit one")
     hosts.run("n1", "test -e /etc/keelfs/one.crt; test ! -e /var/lib/keelfs/one/node.json")

@@ -11,7 +11,7 @@ from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_strea
 from keelfs.raft.fitness import RecentWaits, Wait
 
 UNREACHABLE: Final = "TEST_UNREACHABLE"  # the address at which a mount is refused
-SLOW_WHILE: Final = "TEST_SLOW_WHILE"  # a node finds its syncs slow while this file exists
+SLOW_WHILE: Final = "TEST_SLOW_WHILE"  # a node measures slow syncs while this file exists
 
 
 def patch() -> None:

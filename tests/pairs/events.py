@@ -1,7 +1,7 @@
-"""The table of what happens to a volume as a whole, or to its server or a mount, while every feature of features.py is in use.
+"""Events that hit a whole volume, its server or a mount, while every feature of features.py is in use.
 
-A row is a function. It makes the event happen and gives the other places where the volume is to be seen since: the tops of
-mounts, which must show the same. Afterwards all features must keep their promises.
+Each event is a function. It causes the event, and returns the mountpoints of any new views of the volume, such as a restored
+copy. These must show the same contents. Afterwards, all features must still pass their checks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.held_mounts import Held
 from tests.kit.real.timeline_writers import replaced_writers
 from tests.kit.waiting import wait_for
-from tests.pairs.features import seen, seen_in_snapshots
+from tests.pairs.features import comparable_tree, snapshot_trees
 from tests.pairs.place import Stage
 
 Event = Callable[[Stage], list[Path]]
@@ -44,7 +44,7 @@ def killed_server(stage: Stage) -> list[Path]:
 
 
 def failover(stage: Stage) -> list[Path]:
-    """Not in EVENTS, because it needs a stage with three nodes."""
+    """Kill the leader, and restart it. Not in EVENTS, because it needs a stage with three nodes."""
     stage.cluster.kill(old := stage.cluster.leader())
     assert stage.cluster.leader() != old
     stage.cluster.start_nodes([old])
@@ -54,7 +54,10 @@ def failover(stage: Stage) -> list[Path]:
 
 
 def killed_proxy(stage: Stage) -> list[Path]:
-    """Of the first mount, which moves to another node, and back. Not in EVENTS, because it needs a stage with proxies."""
+    """Kill the first mount's proxy, so that the mount moves to another node and back.
+
+    Not in EVENTS, because it needs a stage with proxies.
+    """
     cluster = stage.cluster
     wait_for(lambda: cluster.proxy_of("one") == "n4", "the mount to be at its node")
     cluster.kill("n4")
@@ -65,20 +68,23 @@ def killed_proxy(stage: Stage) -> list[Path]:
 
 
 def killed_mount(stage: Stage) -> list[Path]:
-    """The second one: what features hold open is at the first."""
+    """Kill and restart the second mount. The first one keeps running, because the features hold files open there."""
     stage.cluster.kill_mount("two")
     stage.cluster.mount("two", *stage.options)
     return []
 
 
 def killed_worker(stage: Stage) -> list[Path]:
-    """Of the first mount, with all that features hold open. Not in EVENTS, because it needs a stage with takeover."""
+    """Kill the worker of the first mount, where the features hold files open.
+
+    Not in EVENTS, because it needs a stage with takeover.
+    """
     Held(stage.cluster, "one").crash()
     return []
 
 
 def another_raft_group(stage: Stage) -> list[Path]:
-    """The volume moves there. Not in EVENTS, because it needs a stage with two Raft groups."""
+    """Move the volume to the other group. Not in EVENTS, because it needs a stage with two Raft groups."""
     with stage.cluster.admin() as client:
         other = 1 if client.volume(VOLUME).group == 2 else 2
     stage.run("volume", "move", stage.cluster.url, "--group", other)
@@ -101,7 +107,10 @@ def compaction_of_all(stage: Stage) -> list[Path]:
 
 
 def _exempt_open_files(stage: Stage, *, is_exempt: bool = True) -> None:
-    """Begin or end an exemption from policies. Nobody has these files open in a copy, so a pass could take them at any time."""
+    """Exempt the open files from policies, or end the exemption.
+
+    In a copy of the volume these files are not open, so a policy pass could remove them at any time.
+    """
     with stage.cluster.admin() as client:
         for path in stage.due_when_closed:
             client.set_policy(VOLUME, path, "exempt" if is_exempt else "")
@@ -121,10 +130,10 @@ def dump_and_load(stage: Stage) -> list[Path]:
 def backup_and_restore(stage: Stage) -> list[Path]:
     name = f"restored{next(_NUMBERS)}"
     _exempt_open_files(stage)
-    [made] = stage.json("backup", "run", stage.cluster.url)
+    [backup] = stage.json("backup", "run", stage.cluster.url)
     _exempt_open_files(stage, is_exempt=False)
-    stage.run("backup", "restore", stage.cluster.url, stage.url(name), "--backup", made["name"])
-    stage.run("backup", "delete", stage.cluster.url, made["name"], "--yes")
+    stage.run("backup", "restore", stage.cluster.url, stage.url(name), "--backup", backup["name"])
+    stage.run("backup", "delete", stage.cluster.url, backup["name"], "--yes")
     return [stage.cluster.mount(name, url=stage.url(name))]
 
 
@@ -132,11 +141,11 @@ def gap_in_the_backups(stage: Stage) -> list[Path]:
     """The store loses a segment of the log, and the leader repairs that. Not in EVENTS, because it waits for an audit."""
     name = f"repaired{next(_NUMBERS)}"
     _exempt_open_files(stage)
-    with stage.cluster.admin() as client, in_store(client.backup_settings().store, "", None) as opened:
+    with stage.cluster.admin() as client, in_store(client.backup_settings().store, "", None) as backups:
         client.flush_backups(whole_log=True)
-        lost = opened.archive.segments(1)[-1]
-        opened.archive.store.delete([lost.stored.key])
-        wait_for(lambda: opened.archive.bases(1)[-1].at >= lost.last, "a new base", 3 * audit.INTERVAL_S, every_s=1)
+        lost = backups.archive.segments(1)[-1]
+        backups.archive.store.delete([lost.stored.key])
+        wait_for(lambda: backups.archive.bases(1)[-1].at >= lost.last, "a new base", 3 * audit.INTERVAL_S, every_s=1)
         wait_for(lambda: not client.status().backup.error, "the status to recover")
     stage.run("backup", "restore", stage.cluster.url, stage.url(name))
     _exempt_open_files(stage, is_exempt=False)
@@ -149,7 +158,10 @@ def rehearsal(stage: Stage) -> list[Path]:
 
 
 def restored_cluster(stage: Stage) -> list[Path]:
-    """The server and its disk are lost. Not in EVENTS, because it ends all sessions, with what features hold open."""
+    """Lose the server and its disk, and restore the cluster from its backup.
+
+    Not in EVENTS, because it ends all sessions, and so closes the files that the features hold open.
+    """
     cluster, mounts = stage.cluster, dict(stage.cluster.mounts)
     _exempt_open_files(stage)
     stage.end_clients()
@@ -158,8 +170,8 @@ def restored_cluster(stage: Stage) -> list[Path]:
         for group in client.each_group().values():
             group.flush_backups()
     cluster.lose()
-    with in_store(store, "", None) as opened, replaced_writers(opened.archive, range(1, cluster.groups + 1)):
-        with _of_a_service_user(cluster.data()):
+    with in_store(store, "", None) as backups, replaced_writers(backups.archive, range(1, cluster.groups + 1)):
+        with _owned_by_service_user(cluster.data()):
             stage.run("backup", "restore", store, "--data", cluster.data())
         cluster.server.start()
     for name, mount in mounts.items():
@@ -169,8 +181,11 @@ def restored_cluster(stage: Stage) -> list[Path]:
 
 
 @contextlib.contextmanager
-def _of_a_service_user(data: Path) -> Iterator[None]:
-    """Lend a data directory to another user, so that root's commands run under the link guard. Our servers run as root."""
+def _owned_by_service_user(data: Path) -> Iterator[None]:
+    """Give a data directory to another user during this context, so that root's commands run under the link guard.
+
+    Afterwards root owns it again, because the test's servers run as root.
+    """
     data.mkdir(exist_ok=True)
     os.chown(data, _SERVICE_USER, _SERVICE_USER)
     yield
@@ -193,45 +208,48 @@ def sync_and_back(stage: Stage) -> list[Path]:
 
 
 def compression(stage: Stage) -> list[Path]:
-    """It stays on, so later events meet objects of both versions, and a state of the newest format."""
+    """Enable compression. It stays on, so later events see objects of both versions, and a state of the newest format."""
     stage.run("volume", "set", stage.cluster.url, "--compression", "lz4" if next(_NUMBERS) % 2 else "zstd")
     return []
 
 
 def new_keys(stage: Stage) -> list[Path]:
-    """Not in EVENTS, because it needs an encrypted volume, with the key file in the environment."""
+    """Rotate the keys, and encrypt the data again.
+
+    Not in EVENTS, because it needs an encrypted volume, with the key file in the environment.
+    """
     stage.run("volume", "key", "create", "--add", os.environ["KEELFS_KEY_FILE"])
-    said = stage.cluster.keelfs("volume", "key", "rotate", stage.cluster.url, "--reencrypt").stderr
-    process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")
+    stderr = stage.cluster.keelfs("volume", "key", "rotate", stage.cluster.url, "--reencrypt").stderr
+    process = Path(f"/proc/{stderr.partition('process ')[2].split()[0]}/cwd")
     wait_for(lambda: not process.exists(), "the data to be rewritten")
     assert stage.json("compact", stage.cluster.url, "--reencrypt", "--dry-run")["copied_bytes"] == 0
     return []
 
 
 def colder_class(stage: Stage) -> list[Path]:
-    """A policy moves all data that may move. Not in EVENTS, because it needs a store with classes."""
+    """Move all eligible data to a colder class by a policy. Not in EVENTS, because it needs a store with classes."""
     _move_all(stage, "COLD")
     return [_uncached_mount(stage)]
 
 
 def archive_and_recall(stage: Stage) -> list[Path]:
     """The server crashes and gc runs while the data is archived. Not in EVENTS, because it needs a store with classes."""
-    snapshots = seen_in_snapshots(stage.tops[1])
+    snapshots = snapshot_trees(stage.tops[1])
     _move_all(stage, "GLACIER")
     top = _uncached_mount(stage)
     with pytest.raises(OSError, match="No medium"):
-        seen(top)
+        comparable_tree(top)
     killed_server(stage)
     garbage_collection(stage)
     stage.run("file", "recall", stage.cluster.url)
-    assert seen_in_snapshots(top / stage.directory) == snapshots
+    assert snapshot_trees(top / stage.directory) == snapshots
     return [top]
 
 
 def _move_all(stage: Stage, name: str) -> None:
     url = stage.cluster.url
     stage.run("policy", "set", url, f"move={name} unmodified=0s; write=WARM", "--yes")
-    wait_for(lambda: any(one["last_pass"]["moved_bytes"] for one in stage.json("policy", "run", url)), "the moves")
+    wait_for(lambda: any(policy["last_pass"]["moved_bytes"] for policy in stage.json("policy", "run", url)), "the moves")
     stage.run("policy", "set", url, "write=WARM", "--yes")
 
 
@@ -254,26 +272,29 @@ def quarantine(stage: Stage) -> list[Path]:
     server.start()
     stage.run("fsck", stage.cluster.url, "--repair", "--yes", codes=(1,))
 
-    def takes_changes() -> bool:
+    def is_writable() -> bool:
         with contextlib.suppress(OSError):
             poison.touch()
         return poison.exists()
 
-    wait_for(takes_changes, "the volume to take changes again")
+    wait_for(is_writable, "the volume to take changes again")
     poison.unlink()
     return []
 
 
 def mirror(stage: Stage) -> list[Path]:
-    """It runs until the stage ends. Unlike a dump, it has the snapshots."""
+    """Start a mirror that runs until the stage ends. Unlike a dump, it includes the snapshots."""
     name = f"mirror{next(_NUMBERS)}"
     top = stage.cluster.mount(name, url=start_mirror(stage, name).url)
-    assert seen_in_snapshots(top / stage.directory) == seen_in_snapshots(stage.tops[1])
+    assert snapshot_trees(top / stage.directory) == snapshot_trees(stage.tops[1])
     return [top]
 
 
 def switchover_and_back(stage: Stage) -> list[Path]:
-    """The other site stays a mirror. Not in EVENTS, because each switchover waits ten seconds for the mounts."""
+    """Switch over to a new site and back. That site remains a mirror.
+
+    Not in EVENTS, because each switchover waits ten seconds for the mounts.
+    """
     name = f"site{next(_NUMBERS)}"
     other = start_mirror(stage, name, "--store", f"file://{stage.cluster.home}/{name}.store")
     for site in (other, stage.cluster):
@@ -283,7 +304,7 @@ def switchover_and_back(stage: Stage) -> list[Path]:
 
 
 def start_mirror(stage: Stage, name: str, *options: object) -> Cluster:
-    """Returns when it has all metadata."""
+    """Start a mirror, and wait until it has all metadata."""
     mirror = stage.held.enter_context(stage.cluster.mirror(f"{name}.server", *options))
     mirror.server.start()
     index = stage.cluster.status()["index_applied"]

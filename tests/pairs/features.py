@@ -1,7 +1,8 @@
-"""The table of features that are used in a directory: how each is used, and what it promises.
+"""The features that the pair tests combine: how to use each in a directory, and how to check it.
 
-A row is a function. It uses the feature in a place and returns the check that its promise holds, which is called after
-another feature was used in the same place, and may be called again. Whatever it does to `file` it tells the place.
+Each feature is a function. It uses the feature in a `Place`, and returns a check of its guarantees. The check runs after
+another feature was used in the same place, and may run several times. A feature that changes the contents of `place.file` must
+record that with `place.changed`.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ _SNAPSHOTS: Final = ((".", "outer"), ("versioned", "inner"))
 
 
 def leases(place: Place) -> Check:
-    """A mount executes changes in new directories itself. The other one sees each of them at once."""
-    own = place.here / "own"
-    (own / "below").mkdir(parents=True)
-    (own / "below" / "written").write_bytes(b"under a lease" * 1000)
-    fd = place.open(own / "below" / "open", os.O_RDWR | os.O_CREAT)
+    """The first mount applies changes in new directories locally, under a lease. The other mount sees each change at once."""
+    leased = place.here / "own"
+    (leased / "below").mkdir(parents=True)
+    (leased / "below" / "written").write_bytes(b"under a lease" * 1000)
+    fd = place.open(leased / "below" / "open", os.O_RDWR | os.O_CREAT)
     os.write(fd, b"open")
     os.fsync(fd)
 
@@ -78,8 +79,11 @@ def leases(place: Place) -> Check:
 
 
 def runs(place: Place) -> Check:
-    """Bursts of changes of names go to the servers as runs. Each check replaces what the other feature has found. It repeats
-    that in a new directory, which comes with a lease even if the old one was just recalled."""
+    """Bursts of name changes reach the servers as runs.
+
+    Each check replaces the files that existed while the other feature was used. It repeats that in a new directory, which comes
+    with a lease even if the old directory's lease was just recalled.
+    """
     old, new, data = place.here / "burst", place.here / "new burst", os.urandom(9000)
     bursts.fill(old, data)
 
@@ -91,9 +95,9 @@ def runs(place: Place) -> Check:
         for folder in (old, new):
             bursts.churn(folder, data)
         for folder in (old, new):
-            here = seen(folder)  # before the other mount recalls the lease
+            local_view = comparable_tree(folder)  # before the other mount recalls the lease
             bursts.require_result(place.there / folder.name, data)
-            assert seen(place.there / folder.name) == here
+            assert comparable_tree(place.there / folder.name) == local_view
         shutil.rmtree(new)
 
     return check
@@ -110,7 +114,7 @@ def packs(place: Place) -> Check:
         os.fsync(source.fileno())
         assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 100, 0) == 5000
     place.changed(0, contents["5"][100:5100])
-    for name, size in (("0", 0), ("2", 0), ("3", 10)):  # not removed: the trash would keep them
+    for name, size in (("0", 0), ("2", 0), ("3", 10)):  # truncate, because the trash would keep removed files
         os.truncate(folder / name, size)
         contents[name] = contents[name][:size]
 
@@ -127,7 +131,7 @@ def spilled_data(place: Place) -> Check:
         os.fsync(file.fileno())
     spill(place.stage.cluster.url, {place.file: data})
     place.changed(0, data)
-    return nothing_more
+    return no_further_check
 
 
 def small_attributes(place: Place) -> Check:
@@ -158,9 +162,9 @@ def hard_links(place: Place) -> Check:
         os.link(place.file, place.here / name)
 
     def check(place: Place) -> None:
-        about = [(place.there / name).stat() for name in ("file", *names)]
-        assert len({one.st_ino for one in about}) == 1
-        assert {one.st_nlink for one in about} == {3}
+        stats = [(place.there / name).stat() for name in ("file", *names)]
+        assert len({info.st_ino for info in stats}) == 1
+        assert {info.st_nlink for info in stats} == {3}
 
     return check
 
@@ -201,27 +205,27 @@ def user_commands(place: Place) -> Check:
     def check(place: Place) -> None:
         assert (place.there / "home" / "copy").read_bytes() == contents
         assert (place.there / "home" / "copy").stat().st_uid == user.uid
-        shown = keelfs_as(user, "file", "summary", place.here / "home", "--json", check=False)
-        if refusal_to(user, lambda: os.listdir(place.here / "home")):  # the other feature has closed the place
-            assert (shown.stdout, bool(shown.returncode)) == ("", True)
+        summary = keelfs_as(user, "file", "summary", place.here / "home", "--json", check=False)
+        if refusal_to(user, lambda: os.listdir(place.here / "home")):  # the other feature has made the place private
+            assert (summary.stdout, bool(summary.returncode)) == ("", True)
         else:
-            assert sorted(one["name"] for one in json.loads(shown.stdout)["entries"]) == ["copy", "mine"]
+            assert sorted(entry["name"] for entry in json.loads(summary.stdout)["entries"]) == ["copy", "mine"]
 
     return check
 
 
 def trash(place: Place) -> Check:
-    gone = place.here / "gone"
-    gone.write_bytes(b"removed" * 1000)
-    os.setxattr(gone, "user.small", b"kept")
-    about = gone.stat()
-    gone.unlink()
+    removed = place.here / "gone"
+    removed.write_bytes(b"removed" * 1000)
+    os.setxattr(removed, "user.small", b"kept")
+    info = removed.stat()
+    removed.unlink()
 
     def check(place: Place) -> None:
-        (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{about.st_ino}-gone")
-        assert kept.read_bytes() == b"removed" * 1000
-        assert os.getxattr(kept, "user.small") == b"kept"
-        assert (kept.stat().st_mtime_ns, kept.stat().st_nlink) == (about.st_mtime_ns, 0)
+        (in_trash,) = (place.stage.root / ".trash").glob(f"*/0/*-{info.st_ino}-gone")
+        assert in_trash.read_bytes() == b"removed" * 1000
+        assert os.getxattr(in_trash, "user.small") == b"kept"
+        assert (in_trash.stat().st_mtime_ns, in_trash.stat().st_nlink) == (info.st_mtime_ns, 0)
 
     return check
 
@@ -248,26 +252,26 @@ def emptied_trash(place: Place) -> Check:
 
 
 def restore(place: Place) -> Check:
-    """`rm -r` of the whole place, and back. What is immutable stays, and its directory with it."""
-    before = seen(place.here)
+    """Remove the whole place as `rm -r` does, and restore it. Immutable files and their directories are not removed."""
+    before = comparable_tree(place.here)
     shutil.rmtree(place.here, ignore_errors=True)
     place.stage.run("trash", "restore", *((place.here, ".") if place.here.exists() else (place.here.parent, place.name)))
-    assert seen(place.here) == before
-    return nothing_more
+    assert comparable_tree(place.here) == before
+    return no_further_check
 
 
 def rmr(place: Place) -> Check:
-    """The whole place goes by one call, and comes back."""
-    before = seen(place.here)
+    """Remove the whole place with `keelfs file remove`, and restore it from the trash."""
+    before = comparable_tree(place.here)
     place.stage.run("file", "remove", place.here)
     wait_for(lambda: not place.there.exists(), "the other mount to hear of it")
     place.stage.run("trash", "restore", place.here.parent, place.name)
-    assert seen(place.here) == before
-    return nothing_more
+    assert comparable_tree(place.here) == before
+    return no_further_check
 
 
 def rmr_for_good(place: Place) -> Check:
-    """Of a tree that holds a second name of the file."""
+    """Permanently remove a tree that contains a hard link to `file`."""
     (place.here / "tree" / "deep").mkdir(parents=True)
     (place.here / "tree" / "deep" / "new").write_bytes(b"x" * 5000)
     os.link(place.file, place.here / "tree" / "deep" / "linked")
@@ -290,7 +294,7 @@ def access_list_through_pyfuse3(place: Place) -> Check:
 
 
 def _access_list(place: Place, top: Path) -> Check:
-    """The mount at `top` enforces an ACL that the first one has set."""
+    """The mount at `top` enforces an ACL that the first mount has set."""
     value = acl_text.to_bytes("u::rw-,u:1001:rw-,g::r--,m::rw-,o::---")
     os.setxattr(place.file, acl_text.ACCESS, value)
     place.here.chmod(0o755)
@@ -313,8 +317,8 @@ def default_list(place: Place) -> Check:
         assert os.getxattr(place.there, acl_text.DEFAULT) == value
         (place.there / "late heir").touch()
         for name in ("heir", "late heir"):
-            found = acl_text.to_text(os.getxattr(place.here / name, acl_text.ACCESS))
-            assert found == "u::rw-,u:1001:rwx,g::r-x,m::rw-,o::---"
+            inherited = acl_text.to_text(os.getxattr(place.here / name, acl_text.ACCESS))
+            assert inherited == "u::rw-,u:1001:rwx,g::r-x,m::rw-,o::---"
         (place.there / "late heir").unlink()
 
     return check
@@ -341,7 +345,7 @@ def inode_flags(place: Place) -> Check:
 
 
 def refused_write(place: Place) -> Check:
-    """The kernel copies the bytes into its pages before the mount refuses them. They must never be read."""
+    """The data of a refused write must never be readable, although the kernel has already copied it into its pages."""
     before = get_flags(place.file)
     with place.file.open("r+b", buffering=0) as file:
         assert file.read() == place.contents
@@ -350,11 +354,11 @@ def refused_write(place: Place) -> Check:
             os.pwrite(file.fileno(), b"refused" * 1000, 0)
         set_flags(place.file, before)
         assert os.pread(file.fileno(), len(place.contents) + 1, 0) == place.contents
-    return nothing_more
+    return no_further_check
 
 
 def submount(place: Place) -> Check:
-    """A directory that is bound onto itself, so that other features find the same files there."""
+    """Bind-mount a directory onto itself, so that other features still find the same files there."""
     (place.here / "mountpoint").mkdir()
     subprocess.run(["mount", "--bind", place.here / "mountpoint", place.here / "mountpoint"], check=True)
     place.held.callback(subprocess.run, ["umount", place.here / "mountpoint"], check=False)
@@ -379,7 +383,7 @@ def far_times(place: Place) -> Check:
 
 
 def holes(place: Place) -> Check:
-    """The file grows by a hole, gets space beyond its end, and loses some in the middle."""
+    """Extend `file` with a hole, preallocate space beyond its end, and punch a hole in its middle."""
     size = len(place.contents)
     fd = os.open(place.file, os.O_RDWR)
     try:
@@ -392,8 +396,8 @@ def holes(place: Place) -> Check:
     place.changed(4096, bytes(8192))
 
     def check(place: Place) -> None:
-        about = (place.there / "file").stat()
-        assert 100_000 <= about.st_blocks * 512 < 300_000
+        info = (place.there / "file").stat()
+        assert 100_000 <= info.st_blocks * 512 < 300_000
 
     return check
 
@@ -414,7 +418,7 @@ def large_blocks(place: Place) -> Check:
 
 
 def appends(place: Place) -> Check:
-    """Of two mounts in turn, one through a file that stays open."""
+    """Two mounts append to `file` in turn. The first one keeps the file open."""
     flags = os.O_WRONLY | os.O_APPEND
     kept_open = place.open(place.file, flags)
 
@@ -440,7 +444,7 @@ def appends(place: Place) -> Check:
 
 
 def unnamed_file(place: Place) -> Check:
-    """O_TMPFILE: one gets a name, one stays without."""
+    """Create two files with O_TMPFILE, and give only one of them a name."""
     fds = [place.open(place.here, os.O_RDWR | os.O_TMPFILE) for _ in range(2)]
     for fd in fds:
         os.write(fd, b"unnamed" * 1000)
@@ -469,15 +473,15 @@ def removed_while_open(place: Place) -> Check:
 
 
 def special_renames(place: Place) -> Check:
-    """The file leaves a whiteout and comes back by an exchange."""
+    """Rename `file` with RENAME_WHITEOUT, and move it back with RENAME_EXCHANGE."""
     aside = place.here / "aside"
     rename(place.file, aside, WHITEOUT)
     assert stat.S_ISCHR(place.file.lstat().st_mode)
     rename(place.file, aside, EXCHANGE)
 
     def check(place: Place) -> None:
-        left = (place.there / "aside").lstat()
-        assert (stat.S_IFMT(left.st_mode), left.st_rdev) == (stat.S_IFCHR, 0)
+        whiteout = (place.there / "aside").lstat()
+        assert (stat.S_IFMT(whiteout.st_mode), whiteout.st_rdev) == (stat.S_IFCHR, 0)
 
     return check
 
@@ -486,31 +490,35 @@ def clone(place: Place) -> Check:
     copies = (f"{place.name}.clone", "clone")
     place.stage.run("file", "clone", place.here, place.here.parent / copies[0])
     place.stage.run("file", "clone", place.file, place.here / copies[1])
-    wanted, contents = seen(place.here.parent / copies[0]), bytes(place.contents)
+    expected, contents = comparable_tree(place.here.parent / copies[0]), bytes(place.contents)
 
     def check(place: Place) -> None:
-        assert seen(place.there.parent / copies[0]) == wanted
+        assert comparable_tree(place.there.parent / copies[0]) == expected
         assert (place.there / copies[1]).read_bytes() == contents
 
     return check
 
 
 def snapshots(place: Place) -> Check:
-    """Of the place, and of a directory in it. Then live files are overwritten and removed, so only snapshots have their data.
-    One of their files stays open. Each check creates a snapshot of what the other feature has done, and deletes it again."""
+    """Take snapshots of the place and of a subdirectory, and keep one of their files open.
+
+    The live files are then overwritten and removed, so only the snapshots have their data. Each check also creates a snapshot
+    of what the other feature has done, and deletes it again.
+    """
     volume, folder = place.stage.volume, place.here / "versioned"
     folder.mkdir()
     sizes = {"inline": 100, "packed": 9000, "block": 1_100_000}
     contents = {name: os.urandom(size) for name, size in sizes.items()}
     for name, data in contents.items():
-        (folder / name).write_bytes(data)  # only closed: the mount may have a lease
+        (folder / name).write_bytes(data)  # not synced, so it may still be in the mount's journal
     volume.create_snapshot(f"{place.name}/versioned", "inner")
     (folder / "inline").write_bytes(b"later")
     volume.create_snapshot(place.name, "outer")
-    wanted, numbers = seen(place.here), itertools.count()
+    expected, numbers = comparable_tree(place.here), itertools.count()
     for name in contents:
         os.truncate(folder / name, 0)  # the trash would keep the data
-    (folder / "packed").rename(place.here.parent / f"{place.name}.packed").unlink()  # elsewhere, or `restore` brings it back
+    # Remove the file outside the place. Otherwise the feature `restore` would bring it back.
+    (folder / "packed").rename(place.here.parent / f"{place.name}.packed").unlink()
     place.write(3000, os.urandom(6000))
     fd = place.open(folder / ".snapshots" / "inner" / "block", os.O_RDONLY)
 
@@ -522,7 +530,7 @@ def snapshots(place: Place) -> Check:
         assert (place.there / ".snapshots" / name / "file").read_bytes() == place.contents
         volume.delete_snapshot(place.name, name)
         for top in (place.here, place.there):
-            assert seen(top / ".snapshots" / "outer") == wanted
+            assert comparable_tree(top / ".snapshots" / "outer") == expected
             assert {path.name: path.read_bytes() for path in (top / "versioned/.snapshots/inner").iterdir()} == contents
         with pytest.raises(OSError, match="Read-only"):
             (place.here / ".snapshots" / "outer" / "file").write_bytes(b"")
@@ -531,14 +539,14 @@ def snapshots(place: Place) -> Check:
 
 
 def mounted_snapshot(place: Place) -> Check:
-    """Each check mounts a snapshot of what the other feature has done. That mount gets no opens."""
+    """Each check mounts a snapshot of what the other feature has done. The kernel sends that mount no opens."""
     cluster, numbers = place.stage.cluster, itertools.count()
 
     def check(place: Place) -> None:
         name = f"data-set-{place.number}-{next(numbers)}"
         place.stage.volume.create_snapshot(place.name, name)
         top = cluster.mount(name, url=f"{cluster.url}/{Path(place.stage.directory, place.name)}@{name}")
-        assert seen(top) == seen(place.there / ".snapshots" / name)
+        assert comparable_tree(top) == comparable_tree(place.there / ".snapshots" / name)
         assert (top / "file").read_bytes() == place.contents
         cluster.unmount(name)
         place.stage.volume.delete_snapshot(place.name, name)
@@ -547,7 +555,7 @@ def mounted_snapshot(place: Place) -> Check:
 
 
 def shared_range(place: Place) -> Check:
-    """copy_file_range: the two are separate from then on."""
+    """Share a range of `file` with copy_file_range. A later write to `file` must not change the copy."""
     with place.file.open("rb") as source, (place.here / "shared").open("wb") as target:
         copied = os.copy_file_range(source.fileno(), target.fileno(), 15_000, 4096, 0)
     contents = bytes(place.contents[4096 : 4096 + copied])
@@ -579,7 +587,7 @@ def in_place(place: Place) -> Check:
 
 def locks(place: Place) -> Check:
     fd = place.open(place.file, os.O_RDWR)
-    # Of the open file: one of the process would end when anything closes the file.
+    # Lock the open file description. A POSIX lock would be released when this process closes any descriptor of the file.
     fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 50, 100, 0))
 
     def check(place: Place) -> None:
@@ -618,9 +626,9 @@ def warm_up(place: Place) -> Check:
         os.fsync(file.fileno())  # a recall on a busy machine could make it spill
 
     def pinned(name: str) -> int:
-        found = CachedBytes.decode(os.getxattr(place.stage.cached / place.name / name, name_of(CacheAction.PIN, 0)))
-        assert found.stored == found.cached == found.pinned
-        return found.pinned
+        cache_status = CachedBytes.decode(os.getxattr(place.stage.cached / place.name / name, name_of(CacheAction.PIN, 0)))
+        assert cache_status.stored == cache_status.cached == cache_status.pinned
+        return cache_status.pinned
 
     def check(place: Place) -> None:
         for name, contents in (("warm", data), ("file", place.contents)):
@@ -672,7 +680,7 @@ def fair_shares(place: Place) -> Check:
 def id_map(place: Place) -> Check:
     """In a container with an ID-mapped mount, root reads `file`, and a user has a file under its unmapped IDs."""
     if not HAS_ID_MAPS:
-        return nothing_more
+        return no_further_check
     user, root = User(1001, 1002), place.stage.for_id_maps / place.name
     (place.here / "pod").mkdir()
     os.chown(place.here / "pod", user.uid, user.gid)
@@ -681,8 +689,8 @@ def id_map(place: Place) -> Check:
     assert (place.there / "pod" / "own").read_text() == "text"
 
     def check(place: Place) -> None:
-        about = (place.there / "pod" / "own").stat()
-        assert (about.st_uid, about.st_gid) == (user.uid, user.gid)
+        info = (place.there / "pod" / "own").stat()
+        assert (info.st_uid, info.st_gid) == (user.uid, user.gid)
         with running_pod() as pod:
             assert contained(pod, root / "pod", user, Path("own").read_text) == "text"
             assert contained(pod, root, ROOT, lambda: Path("file").read_bytes() == place.contents) is True
@@ -697,8 +705,8 @@ def python_api(place: Place) -> Check:
 
     def check(place: Place) -> None:
         assert file.pread(-1, 0) == volume.read_bytes(path) == place.contents
-        assert {one.name: one.stat()[:2] for one in volume.scandir(place.name)} == {
-            one.name: one.lstat()[:2] for one in place.there.iterdir()
+        assert {entry.name: entry.stat()[:2] for entry in volume.scandir(place.name)} == {
+            child.name: child.lstat()[:2] for child in place.there.iterdir()
         }
         assert {name: volume.getxattr(path, name) for name in volume.listxattr(path)} == {
             name: os.getxattr(place.file, name) for name in os.listxattr(place.file)
@@ -741,30 +749,30 @@ def grpc_calls(place: Place) -> Check:
 
 def s3_gateway(place: Place) -> Check:
     """A client of the gateway uploads an object and copies `file`. It sees what the mounts do, and they see its objects."""
-    ask, bucket = place.stage.gateway.raw, f"/{place.name}"
+    s3_request, bucket = place.stage.gateway.raw, f"/{place.name}"
     objects = {"uploaded": os.urandom(9000), "copied-object": bytes(place.contents)}
-    assert ask("PUT", f"{bucket}/uploaded", objects["uploaded"])[0] == 200
-    assert ask("PUT", f"{bucket}/copied-object", headers={"x-amz-copy-source": f"{bucket}/file"})[0] == 200
+    assert s3_request("PUT", f"{bucket}/uploaded", objects["uploaded"])[0] == 200
+    assert s3_request("PUT", f"{bucket}/copied-object", headers={"x-amz-copy-source": f"{bucket}/file"})[0] == 200
 
     def check(place: Place) -> None:
         for name, data in {**objects, "file": place.contents}.items():
             assert (place.there / name).read_bytes() == data
-            assert ask("GET", f"{bucket}/{name}") == (200, data)
+            assert s3_request("GET", f"{bucket}/{name}") == (200, data)
 
     return check
 
 
 def kept_protection(place: Place) -> Check:
     """A private prefix outlives its last object, and what is cloned or copied out of it stays private."""
-    ask, key, numbers = place.stage.gateway.raw, f"/{place.name}/private/object", itertools.count()
-    assert ask("PUT", key, b"secret")[0] == 200
+    s3_request, key, numbers = place.stage.gateway.raw, f"/{place.name}/private/object", itertools.count()
+    assert s3_request("PUT", key, b"secret")[0] == 200
     (place.here / "private").chmod(0o700)
 
     def check(place: Place) -> None:
-        assert [ask("DELETE", key)[0], ask("PUT", key, b"secret")[0]] == [204, 200]
+        assert [s3_request("DELETE", key)[0], s3_request("PUT", key, b"secret")[0]] == [204, 200]
         cloned, copied = (f"private{next(numbers)}" for _ in range(2))
         place.stage.volume.clone(key, f"{place.name}/{cloned}")
-        assert ask("PUT", f"/{place.name}/{copied}", headers={"x-amz-copy-source": key})[0] == 200
+        assert s3_request("PUT", f"/{place.name}/{copied}", headers={"x-amz-copy-source": key})[0] == 200
         paths = [place.there / name for name in ("private", cloned, copied)]
         assert all(path.exists() for path in paths)
         for user in (User(1001, 1001), User(1002, 0)):
@@ -774,7 +782,7 @@ def kept_protection(place: Place) -> Check:
 
 
 def parts(place: Place) -> Check:
-    """The place is exported in two parts, and imported beside it in two. Only regular files arrive."""
+    """Export the place in two parts, and import it into a sibling directory in two parts. Only regular files are copied."""
     bucket, copy = place.stage.lake.url(f"{place.number}/"), f"{place.name}.parts"
     files = {path.relative_to(place.here): path.read_bytes() for path in place.here.rglob("*") if path.is_file()}
     for command in (("export", place.here, bucket), ("import", "--copy", bucket, place.here.parent / copy)):
@@ -792,36 +800,36 @@ def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
     place.stage.run("compact", place.here)
-    return nothing_more
+    return no_further_check
 
 
 def move(place: Place) -> Check:
-    """The whole place goes into another directory and back."""
+    """Move the whole place into another directory and back."""
     elsewhere = place.here.parent / f"{place.name}.elsewhere"
     elsewhere.mkdir()
-    before = seen(place.here)
+    before = comparable_tree(place.here)
     place.here.rename(elsewhere / "moved")
-    assert seen(elsewhere / "moved") == before
+    assert comparable_tree(elsewhere / "moved") == before
     (elsewhere / "moved").rename(place.here)
-    return nothing_more
+    return no_further_check
 
 
-def seen(top: Path) -> dict[str, tuple[object, ...]]:
-    """All that stays when a tree goes somewhere else and comes back: neither ctimes nor the times of directories."""
-    found = {}
-    for name, (mode, uid, gid, size, blocks, mtime_ns, _, *rest) in trees.seen(top).items():
-        found[name] = (mode, uid, gid, *(() if stat.S_ISDIR(mode) else (size, blocks, mtime_ns)), *rest)
-    return found
+def comparable_tree(top: Path) -> dict[str, tuple[object, ...]]:
+    """Describe a tree without the attributes that a move or a restore changes: ctimes, and directories' times and sizes."""
+    tree = {}
+    for name, (mode, uid, gid, size, blocks, mtime_ns, _, *rest) in trees.describe_tree(top).items():
+        tree[name] = (mode, uid, gid, *(() if stat.S_ISDIR(mode) else (size, blocks, mtime_ns)), *rest)
+    return tree
 
 
-def seen_in_snapshots(top: Path) -> dict[str, object]:
-    """The snapshots that `snapshots` has left in the places below `top`."""
+def snapshot_trees(top: Path) -> dict[str, object]:
+    """Describe the snapshots that the feature `snapshots` has left in the places below `top`."""
     folders = [place / below / ".snapshots" / name for place in top.iterdir() for below, name in _SNAPSHOTS]
-    return {str(folder.relative_to(top)): seen(folder) for folder in folders if folder.exists()}
+    return {str(folder.relative_to(top)): comparable_tree(folder) for folder in folders if folder.exists()}
 
 
-def nothing_more(place: Place) -> None:
-    """The promise was kept at once; what is left are the others' and the file's contents."""
+def no_further_check(place: Place) -> None:
+    """Do nothing. This is the check of features that verify themselves at once, or need only `Place.check`."""
 
 
 def refuses_to_grow(place: Place, path: Path) -> None:
@@ -866,14 +874,14 @@ FEATURES: Final[tuple[Feature, ...]] = (
     grpc_calls,
     large_blocks,
     move,
-    # No directories are leased after these: for good where there are limits, and for 20 s after the others.
+    # The next features prevent directory leases: the quotas permanently, and the others for 20 s.
     restore,
     rmr,
     rmr_for_good,
     directory_quota,
     user_quota,
-    s3_gateway,  # it needs no lease
-    access_list_through_pyfuse3,  # nor do these
+    s3_gateway,  # the features from here on need no lease
+    access_list_through_pyfuse3,
     kept_protection,
     store_limits,
     snapshots,
@@ -887,7 +895,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     lifecycle.reports,
 )
 
-#: Of these the second, after the first, does not give back what was there before, as the documentation says.
+#: Pairs that are skipped, with the reason. As documented, the second feature does not restore exactly what the first has left.
 NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
     (hard_links, restore): "rm -r takes names one by one, and the trash keeps the last one",
     (special_renames, restore): "whiteouts are not kept",

@@ -1,4 +1,4 @@
-"""Uses all features at once, and checks their promises after an event."""
+"""Uses all features at once, and checks their guarantees after an event."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tests.pairs.events import (
 )
 from tests.pairs.features import (
     FEATURES,
+    comparable_tree,
     mounted_snapshot,
     parts,
-    seen,
     small_attributes,
     submount,
 )
@@ -19,27 +19,28 @@ from tests.pairs.place import Check, Place, Stage
 
 
 def use_all(stage: Stage, title: str = "in-use") -> list[tuple[Place, Check]]:
-    """Every feature, each in a place of its own, with what it holds open."""
-    used = []
+    """Use every feature in its own place, and keep its files open. Returns each place with its check."""
+    in_use = []
     for feature in FEATURES:
-        if feature in (parts, mounted_snapshot, reports):  # their processes have ended, and have left only plain files
+        if feature in (parts, mounted_snapshot, reports):  # these keep nothing running, and leave only plain files
             continue
         if feature is submount:  # events unmount the volume; tests/system/whole has submounts under faults
             continue
         place = stage.place(f"{title}-{feature.__name__}")
         stage.held.enter_context(place.held)
-        used.append((place, feature(place)))
-    return used
+        in_use.append((place, feature(place)))
+    return in_use
 
 
-def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> None:
+def run_event(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> None:
+    """Run an event, and then check each new copy of the volume, every feature in use, and the volume's invariants."""
     sync_file_system(*stage.tops)
-    wanted = {place.name: seen(place.here) for place, _ in in_use}
+    expected = {place.name: comparable_tree(place.here) for place, _ in in_use}
     for copy in event(stage):
-        assert {name: seen(copy / stage.directory / name) for name in wanted} == wanted
+        assert {name: comparable_tree(copy / stage.directory / name) for name in expected} == expected
         stage.cluster.unmount(copy.name)
     for place, check in in_use:
         place.check()
         check(place)
         small_attributes(place)(place)
-    stage.is_whole()
+    stage.assert_consistent()

@@ -1,4 +1,4 @@
-"""The rows of features.py for policies, the record of reads, and the reports on usage."""
+"""The features (see features.py) for policies, last-use tracking and usage reports."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ def _in_volume(place: Place, name: str = "") -> bytes:
 
 
 def expiry(place: Place) -> Check:
-    """The place has a policy. At each check, it takes a new file and the last checkpoint to the trash. It spares a file that is
-    open, one that is exempt, and all that the other feature has made."""
+    """A policy on the place moves a new file and the previous checkpoint to the trash at each check.
+
+    It must skip an open file, an exempt file, and everything that the other feature has created.
+    """
     cluster, numbers = place.stage.cluster, itertools.count()
     (place.here / "exempt").mkdir()
     (place.here / "exempt" / "file.due").write_bytes(b"exempt")
@@ -36,7 +38,8 @@ def expiry(place: Place) -> Check:
         admin.set_policy(VOLUME, _in_volume(place), "remove unmodified=0s name=*.due; remove name=ckpt-* keep=1 unmodified=0s")
 
     def check(place: Place) -> None:
-        last, new = f"ckpt-{(number := next(numbers))}", f"ckpt-{number + 1}"
+        number = next(numbers)
+        last, new = f"ckpt-{number}", f"ckpt-{number + 1}"
         due = {last: (place.here / last).stat().st_ino}
         shard = (place.here / last / "shard").stat().st_ino
         (place.here / new).mkdir()
@@ -56,16 +59,16 @@ def expiry(place: Place) -> Check:
         assert os.listdir(place.there / "spared") == ["open.due"]
         assert (place.there / "exempt" / "file.due").read_bytes() == b"exempt"
         for name, ino in due.items():
-            (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{ino}-{name}")
+            (in_trash,) = (place.stage.root / ".trash").glob(f"*/0/*-{ino}-{name}")
             if name == last:  # a file whose owner has a quota becomes an entry of its own
-                (kept,) = *kept.iterdir(), *(place.stage.root / ".trash").glob(f"*/0/{ino}-{shard}-shard")
-            assert kept.read_bytes() == name.encode() * 1500
+                (in_trash,) = *in_trash.iterdir(), *(place.stage.root / ".trash").glob(f"*/0/{ino}-{shard}-shard")
+            assert in_trash.read_bytes() == name.encode() * 1500
 
     return check
 
 
 def last_use(place: Place) -> Check:
-    """The servers remember that `file` was opened for reading, and do not take a write for a read."""
+    """The servers remember that `file` was opened for reading, and do not count a write as a read."""
     with Volume(place.stage.cluster.url, read_only=True) as volume:  # it reports its reads when it closes
         volume.open(os.fsdecode(_in_volume(place, "file")), "rb").close()
 
@@ -88,10 +91,10 @@ def reports(place: Place) -> Check:
         lines = place.stage.run("find", place.there, "--json").splitlines()
         rows = place.stage.json("usage", place.there)["rows"]
         files = {str(path): path.lstat() for path in place.there.rglob("*") if path.is_symlink() or not path.is_dir()}
-        assert sorted((one["path"], one["ino"], one["size"]) for one in map(json.loads, lines)) == sorted(
-            (path, one.st_ino, one.st_size) for path, one in files.items()
+        assert sorted((row["path"], row["ino"], row["size"]) for row in map(json.loads, lines)) == sorted(
+            (path, info.st_ino, info.st_size) for path, info in files.items()
         )
-        owners = {one.st_ino: one.st_uid for one in files.values()}
+        owners = {info.st_ino: info.st_uid for info in files.values()}
         assert Counter({row["id"]: row["files"] for row in rows}) == Counter(owners.values())
 
     return check

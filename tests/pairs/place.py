@@ -20,7 +20,7 @@ from tests.kit.real.gateways import Gateway, Keys
 from tests.kit.stores.lake import Lake
 from tests.kit.stores.object_servers import CREDENTIALS, Processes, start_moto
 
-#: More than the metadata keeps inline, and no multiple of a page.
+#: Too large to be stored inline, and not a multiple of the page size.
 FIRST_CONTENTS: Final = bytes(range(251)) * 80
 
 
@@ -41,9 +41,14 @@ class Stage:
         attached: bool = False,
         is_pod: bool = False,
     ) -> None:
-        """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group. `proxied`: there are
-        three voters and a learner, n4. That one serves the first mount, and n2 all other clients. `attached`: both
-        mounts are of another volume, and reach this one through a junction. `is_pod`: the first does so with a token."""
+        """Prepare the stage without starting it.
+
+        - `takeover`: the first mount has a holder.
+        - `group`: both mounts join the same cache group.
+        - `proxied`: there are three voters and the learner n4. n4 serves the first mount, and n2 all other clients.
+        - `attached`: both mounts mount another volume, and reach this one through a junction.
+        - `is_pod`: the first mount crosses that junction with a token, as a pod does.
+        """
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
@@ -55,9 +60,9 @@ class Stage:
             self._options += ("--prefer-node", self.cluster.place("n4").listen)
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
         self._numbers = itertools.count(1)
-        self.due_when_closed: list[bytes] = []  # directories whose files a policy spares only because they are open
-        self.held = contextlib.ExitStack()  # what ends before the mounts
-        self._servers = contextlib.ExitStack()  # and after them
+        self.due_when_closed: list[bytes] = []  # directories whose files a policy skips only because they are open
+        self.held = contextlib.ExitStack()  # closed before the mounts stop
+        self._servers = contextlib.ExitStack()  # closed after the mounts stop
 
     def start(self) -> None:
         self.cluster.start("--trash-days", "1")
@@ -79,29 +84,32 @@ class Stage:
 
     @property
     def root(self) -> Path:
-        """Of the volume, on the second mount."""
+        """The volume's root on the second mount."""
         return self.cluster.home / "two" / self._junction
 
     @property
     def tops(self) -> tuple[Path, Path]:
+        """The top directory, which contains all places, on the first and on the second mount."""
         return self.cluster.home / "one" / self._junction, self.root / self.directory
 
     @functools.cached_property
     def cached(self) -> Path:
-        """The top on a third mount, which has a cache on two disks, and store limits. A file:// store gets a cache only
-        in a group."""
+        """The top directory on a third mount, which has a cache on two disks, and store limits.
+
+        It is alone in a cache group, because a file:// store is cached only in a group.
+        """
         disks = f"{self.cluster.home}/three.cache:{self.cluster.home}/three.second"
         limits = ("--download-limit", "64MiB", "--upload-limit", "64MiB", "--store-timeout", "5m")
         return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks, *limits) / self.directory
 
     @functools.cached_property
     def through_pyfuse3(self) -> Path:
-        """The top on a mount with the other driver."""
+        """The top directory on a mount that uses the pyfuse3 driver."""
         return self.cluster.mount("libfuse", "--driver", "pyfuse3") / self.directory
 
     @functools.cached_property
     def for_id_maps(self) -> Path:
-        """The top on a mount that containers can map."""
+        """The top directory on a mount that allows ID-mapped mounts."""
         return self.cluster.mount("idmap", "-o", "idmap") / self.directory
 
     @functools.cached_property
@@ -121,7 +129,7 @@ class Stage:
 
     @functools.cached_property
     def volume(self) -> Volume:
-        """The top through the Python API."""
+        """The top directory, opened through the Python API."""
         patch = self.held.enter_context(pytest.MonkeyPatch.context())
         for name, value in CREDENTIALS.items():  # for imported objects
             patch.setenv(name, value)
@@ -130,7 +138,7 @@ class Stage:
 
     @functools.cached_property
     def gateway(self) -> Gateway:
-        """The top through S3: each place is a bucket."""
+        """An S3 gateway for the top directory, in which each place is a bucket."""
         keys = Keys(self.cluster)
         keys.add("team")
         return self.held.enter_context(Gateway(keys, url=f"{self.cluster.url}/{self.directory}"))
@@ -142,28 +150,30 @@ class Stage:
             vars(self).pop(name, None)
 
     def url(self, volume: str) -> str:
-        """Of another volume of the same server."""
+        """Return the URL of another volume on the same server."""
         return f"{self.cluster.url.rpartition('/')[0]}/{volume}"
 
     def place(self, name: str) -> Place:
-        """A new one."""
+        """Create a new place with its `file`."""
         place = Place(self, name, next(self._numbers))
         place.here.mkdir()
         place.file.write_bytes(FIRST_CONTENTS)
         return place
 
     def run(self, *arguments: object, codes: tuple[int, ...] = (0,)) -> str:
-        """`keelfs ARGUMENTS`; what it printed."""
-        done = self.cluster.keelfs(*arguments, check=False)
-        assert done.returncode in codes, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        """Run `keelfs ARGUMENTS`, assert that its exit code is in `codes`, and return its standard output."""
+        process = self.cluster.keelfs(*arguments, check=False)
+        assert process.returncode in codes, f"{arguments}: exit {process.returncode}\n{process.stdout}{process.stderr}"
+        return process.stdout
 
     def json(self, *arguments: object) -> Any:
         return json.loads(self.run(*arguments, "--json"))
 
-    def is_whole(self) -> None:
-        """Every invariant holds, with them that usage and all accounts are what a recount gives (I14, I27, I28), and every
-        object is there."""
+    def assert_consistent(self) -> None:
+        """Assert with fsck that every invariant holds and every object exists.
+
+        This includes that the usage and all accounts match a recount (I14, I27, I28).
+        """
         self.run("fsck", self.cluster.url)
 
     def __enter__(self) -> Self:
@@ -175,9 +185,9 @@ class Stage:
 
 
 class Place:
-    """A directory, and in it `file`, whose bytes and time of modification are known.
+    """A directory with one `file`, whose expected contents and mtime are tracked.
 
-    What features hold open, they give to `held`, which is closed when the pair is done.
+    Features register what they keep open with `held`, which is closed at the end of the test.
     """
 
     def __init__(self, stage: Stage, name: str, number: int) -> None:
@@ -202,31 +212,31 @@ class Place:
         return self.here / "file"
 
     def open(self, path: Path, flags: int) -> int:
-        """Held until the pair is done."""
+        """Open a file, and keep it open until `held` is closed."""
         fd = os.open(path, flags, 0o644)
         self.held.callback(os.close, fd)
         return fd
 
     def write(self, offset: int, data: bytes) -> None:
-        """Into `file`."""
+        """Write into `file`, and update its expected contents."""
         with self.file.open("r+b") as file:
             file.seek(offset)
             file.write(data)
         self.changed(offset, data)
 
     def changed(self, offset: int, data: bytes) -> None:
-        """Bytes of `file` are others now."""
+        """Record that `data` was written into `file` at `offset`."""
         self.contents.extend(bytes(max(0, offset - len(self.contents))))
         self.contents[offset : offset + len(data)] = data
         self.mtime_ns = None
 
     def check(self) -> None:
-        """`file` reads as it should, on both mounts."""
+        """Assert that both mounts show the expected contents of `file`."""
         for folder in (self.here, self.there):
             assert (folder / "file").read_bytes() == self.contents, folder
         if self.mtime_ns is not None:
             assert (self.there / "file").stat().st_mtime_ns == self.mtime_ns
 
 
-#: Requires that a feature has kept its promise.
+#: Asserts that a feature's guarantees still hold.
 Check = Callable[[Place], None]

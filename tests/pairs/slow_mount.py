@@ -21,12 +21,12 @@ def _is_held(raw: bytes) -> bool:
 def patch() -> None:
     next_requests = Session._next_requests  # noqa: SLF001
 
-    def up_to_a_held_one(self: Session) -> list[bytes]:
-        waiting, held = self._waiting, []
-        while any(_is_held(one.raw) for one in waiting):
-            held.append(waiting.pop())
+    def requests_before_the_gate(self: Session) -> list[bytes]:
+        waiting, held_back = self._waiting, []
+        while any(_is_held(request.raw) for request in waiting):
+            held_back.append(waiting.pop())
         parts = next_requests(self)
-        waiting.extend(reversed(held))
+        waiting.extend(reversed(held_back))
         return parts
 
-    Session._next_requests = up_to_a_held_one  # type: ignore[method-assign]  # noqa: SLF001
+    Session._next_requests = requests_before_the_gate  # type: ignore[method-assign]  # noqa: SLF001

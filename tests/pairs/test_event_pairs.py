@@ -12,7 +12,7 @@ from tests.pairs.events import (
     Event,
     gap_in_the_backups,
 )
-from tests.pairs.in_use import happen, use_all
+from tests.pairs.in_use import run_event, use_all
 from tests.pairs.place import Check, Place, Stage
 
 
@@ -30,20 +30,22 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
 
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.sampled(2)
-def test_an_event_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
-    happen(stage, event, in_use)
+def test_all_features_survive_an_event(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
+    run_event(stage, event, in_use)
 
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_a_gap_in_the_backups_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Place, Check]]) -> None:
-    happen(stage, gap_in_the_backups, in_use)
+def test_all_features_survive_the_repair_of_a_gap_in_the_backups(stage: Stage, in_use: list[tuple[Place, Check]]) -> None:
+    run_event(stage, gap_in_the_backups, in_use)
 
 
 @pytest.mark.full
 @pytest.mark.rotating(49)
 @pytest.mark.parametrize("after", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
-def test_an_event_after_another_one(stage: Stage, in_use: list[tuple[Place, Check]], event: Event, after: Event) -> None:
-    happen(stage, event, in_use)
-    happen(stage, after, in_use)
+def test_all_features_survive_two_events_in_a_row(
+    stage: Stage, in_use: list[tuple[Place, Check]], event: Event, after: Event
+) -> None:
+    run_event(stage, event, in_use)
+    run_event(stage, after, in_use)

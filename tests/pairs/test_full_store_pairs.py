@@ -1,6 +1,6 @@
 """The store, which also has the backups, fills up and is emptied while a feature is in use.
 
-This is no row of features.py, because it needs a store on a disk of its own.
+This is not in features.py, because it needs a store on a disk of its own.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.kit.real.small_disk import MIB, small_disk, write_and_sync
 from tests.kit.waiting import wait_for
 from tests.pairs import events
 from tests.pairs.features import FEATURES, Feature
-from tests.pairs.in_use import happen, use_all
+from tests.pairs.in_use import run_event, use_all
 from tests.pairs.place import Stage
 
 pytestmark = pytest.mark.full
@@ -35,7 +35,7 @@ def stage_on_small_disk(home: Path, *, takeover: bool = False) -> Iterator[Stage
     with small_disk(home / "objects", _DISK_MIB), Stage(home, takeover=takeover) as stage:
         stage.start()
         yield stage
-        stage.is_whole()
+        stage.assert_consistent()
         events.rehearsal(stage)
 
 
@@ -43,7 +43,7 @@ def stage_on_small_disk(home: Path, *, takeover: bool = False) -> Iterator[Stage
 def full_store(stage: Stage) -> Iterator[None]:
     """Keep the store full within the context. Then remove a file, and require that this alone makes room for another."""
     disk, folder = stage.cluster.home / "objects", Path(tempfile.mkdtemp(dir=stage.tops[1]))
-    set_flags(folder, NODUMP)  # or an automatic backup could keep the file
+    set_flags(folder, NODUMP)  # otherwise an automatic backup could keep the file
     before = set(disk.glob(pattern := f"*/chunks/**/*_{4 * MIB}"))
     write_and_sync(folder / "old", os.urandom(12 * MIB))
     blocks = set(disk.glob(pattern)) - before
@@ -51,7 +51,7 @@ def full_store(stage: Stage) -> Iterator[None]:
     def resize(size: int) -> bool:
         return not subprocess.run(["mount", "-o", f"remount,size={size}", disk], check=False).returncode
 
-    def takes_a_file(top: Path) -> bool:
+    def accepts_a_file(top: Path) -> bool:
         try:
             write_and_sync(top / "new", os.urandom(MIB))
         except OSError as error:
@@ -62,11 +62,11 @@ def full_store(stage: Stage) -> Iterator[None]:
 
     try:
         # Uploads and deletions in the background may make either step fail.
-        wait_for(lambda: resize(shutil.disk_usage(disk).used) and not takes_a_file(folder), "the store to be full")
+        wait_for(lambda: resize(shutil.disk_usage(disk).used) and not accepts_a_file(folder), "the store to be full")
         yield
         stage.run("file", "remove", "--skip-trash", "--wait", folder / "old")
         wait_for(lambda: sum(not block.exists() for block in blocks) >= 3, "the file's objects to be deleted")
-        wait_for(lambda: takes_a_file(stage.tops[0] / folder.name), "room for a new file")
+        wait_for(lambda: accepts_a_file(stage.tops[0] / folder.name), "room for a new file")
     finally:
         assert resize(_DISK_MIB * MIB)
 
@@ -79,7 +79,7 @@ def stage(module_home: Path) -> Iterator[Stage]:
 
 @pytest.mark.rotating(4)
 @pytest.mark.parametrize("feature", FEATURES, ids=lambda feature: feature.__name__)
-def test_a_feature_before_and_after_a_full_store(stage: Stage, feature: Feature) -> None:
+def test_a_feature_works_before_and_after_the_store_is_full(stage: Stage, feature: Feature) -> None:
     before, after = (stage.place(f"{when}-{feature.__name__}") for when in ("before", "after"))
     with before.held, after.held:
         check = feature(before)
@@ -92,7 +92,7 @@ def test_a_feature_before_and_after_a_full_store(stage: Stage, feature: Feature)
         check(after)
 
 
-def test_processes_die_while_the_store_is_full_and_everything_is_in_use(home: Path) -> None:
+def test_all_features_survive_crashes_while_the_store_is_full(home: Path) -> None:
     def crashes(stage: Stage) -> list[Path]:
         with full_store(stage):
             for event in (events.killed_worker, events.killed_server, events.killed_mount, events.deep_check):
@@ -100,4 +100,4 @@ def test_processes_die_while_the_store_is_full_and_everything_is_in_use(home: Pa
         return []
 
     with stage_on_small_disk(home, takeover=True) as stage:
-        happen(stage, crashes, use_all(stage))
+        run_event(stage, crashes, use_all(stage))

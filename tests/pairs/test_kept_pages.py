@@ -1,4 +1,4 @@
-"""A mount has open files in its kernel's pages. After any event that gives it a new stream, it shows each change of them."""
+"""Files that stay in a mount's page cache must still show every change after an event has replaced the mount's stream."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leader changes between two late writes of one file. The second must not take the first for another mount's."""
+"""The leader changes between two late writes to one file. The second must not mistake the first for a conflicting write."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.pairs.place import Stage
 
 
 def takeover(stage: Stage) -> list[Path]:
-    """The next worker sends the second write. It serves only when that is answered."""
+    """Let the next worker send the second write. The gate opens first, because the worker serves only after the answer."""
     with Held(stage.cluster, "one").pause():
         (stage.cluster.home / "again").unlink()
     return []
@@ -34,7 +34,9 @@ def takeover(stage: Stage) -> list[Path]:
         pytest.param({"raft_groups": 2}, [another_raft_group], id="groups"),
     ],
 )
-def test_events_between_two_late_writes(home: Path, options: dict[str, Any], events: list[Event]) -> None:
+def test_two_late_writes_do_not_conflict_across_a_leader_change(
+    home: Path, options: dict[str, Any], events: list[Event]
+) -> None:
     with Stage(home, **options) as stage:
         stage.cluster.mount_patch = slow_mount.__name__
         stage.start()
@@ -55,4 +57,4 @@ def test_events_between_two_late_writes(home: Path, options: dict[str, Any], eve
         second.unlink(missing_ok=True)
         sync_file_system(here)
         assert (os.listdir(there.parent), there.read_bytes()) == (["file"], slow_mount.held_by(second))
-        stage.is_whole()
+        stage.assert_consistent()

@@ -1,4 +1,4 @@
-"""A leaseholder has taken a lock by name, and has not sent it. No event lets another mount take it, except an eviction."""
+"""A leaseholder has created a lock file, but not written it back. Only an eviction lets another mount take that lock."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def take_unsent_lock(stage: Stage, gate: Path) -> Path:
 
 
 def blocking_session(stage: Stage) -> str:
-    def named() -> list[str]:
+    def blocking_sessions() -> list[str]:
         return re.findall(r"session (\d+)\) may have unsent", stage.cluster.keelfs("top", stage.cluster.url, "--once").stdout)
 
-    wait_for(named, "the hint about the blocking mount")
-    return named()[0]
+    wait_for(blocking_sessions, "the hint about the blocking mount")
+    return blocking_sessions()[0]
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def blocking_session(stage: Stage) -> str:
     [({"takeover": True}, killed_server), ({"nodes": 3}, failover), ({"raft_groups": 2}, another_raft_group)],
     ids=["restart", "failover", "groups"],
 )
-def test_an_unsent_lock_outlasts_an_event(home: Path, options: dict[str, Any], event: Event) -> None:
+def test_an_unsent_lock_file_stays_exclusive_across_a_leader_change(home: Path, options: dict[str, Any], event: Event) -> None:
     with ThreadPoolExecutor() as programs, Stage(home, **options) as stage:
         lock = take_unsent_lock(stage, gate := home / "gate")
         event(stage)
@@ -54,10 +54,10 @@ def test_an_unsent_lock_outlasts_an_event(home: Path, options: dict[str, Any], e
         blocking_session(stage)
         gate.unlink()
         assert isinstance(taking.exception(), FileExistsError)
-        stage.is_whole()
+        stage.assert_consistent()
 
 
-def test_an_eviction_frees_the_lock(home: Path) -> None:
+def test_evicting_the_leaseholder_frees_its_unsent_lock_file(home: Path) -> None:
     with ThreadPoolExecutor() as programs, Stage(home) as stage:
         lock = take_unsent_lock(stage, home / "gate")
         stage.cluster.kill_mount("one")
@@ -68,7 +68,7 @@ def test_an_eviction_frees_the_lock(home: Path) -> None:
         taking.result()
 
 
-def test_an_unsent_lock_outlasts_a_takeover(home: Path) -> None:
+def test_an_unsent_lock_file_stays_exclusive_across_a_takeover(home: Path) -> None:
     with ThreadPoolExecutor() as programs, Stage(home, takeover=True) as stage:
         lock = take_unsent_lock(stage, gate := home / "gate")
         with Held(stage.cluster, "one").pause():

@@ -1,4 +1,4 @@
-"""Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
+"""Each pair of features is used in one directory, in both orders, and then both features must pass their checks.
 
 `make test` runs each feature alone. The pairs rotate in `make test-full`.
 """
@@ -21,7 +21,7 @@ from tests.pairs.place import Stage
 
 
 def pairs() -> Iterator[ParameterSet]:
-    """Yield all pairs, ordered by their first feature. A feature with itself is that feature alone."""
+    """Yield all pairs, ordered by their first feature. Pairing a feature with itself tests it alone."""
     for first, second in itertools.product(FEATURES, repeat=2):
         if (first, second) not in NO_PAIRS:
             marks = () if first is second else (pytest.mark.full,)
@@ -37,14 +37,14 @@ def stage(module_home: Path) -> Iterator[Stage]:
 
 @pytest.fixture(scope="module")
 def first(stage: Stage, request: pytest.FixtureRequest) -> Iterator[Feature]:
-    """The state is looked at as a whole after each row."""
+    """The first feature of a pair. fsck runs once after all pairs that begin with it."""
     yield request.param
-    stage.is_whole()
+    stage.assert_consistent()
 
 
 @pytest.mark.rotating(16)
 @pytest.mark.parametrize(("first", "second"), list(pairs()), indirect=["first"], scope="module")
-def test_a_pair(stage: Stage, first: Feature, second: Feature) -> None:
+def test_two_features_work_together_in_one_directory(stage: Stage, first: Feature, second: Feature) -> None:
     place = stage.place(f"{first.__name__}-{second.__name__}")
     with place.held:
         checks = [feature(place) for feature in dict.fromkeys((first, second))]

@@ -1,4 +1,4 @@
-"""Features and events meet a rotating lease. This is no row of features.py, because a rotation takes seconds to begin."""
+"""Features and events during a lease rotation. This is not in features.py, because a rotation takes seconds to begin."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def stage(home: Path, request: pytest.FixtureRequest) -> Iterator[Stage]:
         running.cluster.mount_patch = steady_rotation.__name__
         running.start()
         yield running
-        running.is_whole()
+        running.assert_consistent()
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def stage(home: Path, request: pytest.FixtureRequest) -> Iterator[Stage]:
     [features.default_list, features.locks, features.user_quota, features.directory_quota, features.python_api],
     ids=lambda feature: feature.__name__,
 )
-def test_a_feature_begins_during_a_rotation(stage: Stage, feature: features.Feature) -> None:
+def test_a_feature_works_when_first_used_during_a_lease_rotation(stage: Stage, feature: features.Feature) -> None:
     place = stage.place("flooded")
     with place.held, (flood := flood_in(place, "flood")).running():
         assert flood.rotates()
@@ -48,7 +48,7 @@ def test_a_feature_begins_during_a_rotation(stage: Stage, feature: features.Feat
 
 
 def quotas(stage: Stage) -> list[Path]:
-    """Large enough to allow leases."""
+    """Set a directory quota and a user quota, both large enough to allow leases."""
     stage.run("quota", "set", stage.tops[1] / "flooded", "--bytes", "100GiB")
     stage.run("quota", "set", stage.tops[1], "--user", 0, "--bytes", "100GiB")
     return []

@@ -53,14 +53,14 @@ from tests.pairs.events import (
 )
 from tests.pairs.features import (
     FLAGGED,
-    seen,
-    seen_in_snapshots,
+    comparable_tree,
+    snapshot_trees,
     snapshots,
 )
-from tests.pairs.in_use import happen, use_all
+from tests.pairs.in_use import run_event, use_all
 from tests.pairs.place import Stage
 
-#: No test here has more cases than this.
+#: No test here has more than ten cases, so each runs one case a day.
 one_case_a_day = pytest.mark.rotating(10)
 
 
@@ -83,29 +83,29 @@ def in_groups(size: int, *events: Event) -> list[ParameterSet]:
 
 @one_case_a_day
 @pytest.mark.parametrize("events", [pytest.param((killed_server,), id="one"), *in_groups(3, *EVENTS)])
-def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_events_on_a_mount_with_a_token(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, "team") as confined:
         confined.start()
         in_use = use_all(confined)
         for event in events:
-            happen(confined, event, in_use)
+            run_event(confined, event, in_use)
         assert [line for line in confined.cluster.log("n1").splitlines() if "access denied" in line] == []
 
 
 @one_case_a_day
 @pytest.mark.parametrize("events", [pytest.param((), id="token"), *in_groups(2, *EVENTS)])
-def test_takeovers_while_everything_is_in_use(home: Path, events: tuple[Event, ...]) -> None:
-    with Stage(home, "" if events else "team", takeover=True) as held:
-        held.start()
-        in_use = use_all(held)
-        happen(held, killed_worker, in_use)
+def test_all_features_survive_a_takeover_after_each_event(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, "" if events else "team", takeover=True) as takeover_stage:
+        takeover_stage.start()
+        in_use = use_all(takeover_stage)
+        run_event(takeover_stage, killed_worker, in_use)
         for event in events:
-            happen(held, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]
+            run_event(takeover_stage, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]
 
 
 @one_case_a_day
 @pytest.mark.parametrize("events", in_groups(3, new_keys, killed_worker, *EVENTS))
-def test_events_while_everything_is_in_use_on_an_encrypted_volume(
+def test_all_features_survive_events_on_an_encrypted_volume(
     home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
 ) -> None:
     keelfs("volume", "key", "create", home / "key")
@@ -114,18 +114,21 @@ def test_events_while_everything_is_in_use_on_an_encrypted_volume(
         encrypted.start()
         in_use = use_all(encrypted)
         for event in events:
-            happen(encrypted, event, in_use)
+            run_event(encrypted, event, in_use)
 
 
 @one_case_a_day
 @pytest.mark.parametrize("events", in_groups(2, *EVENTS))
-def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
-    with Stage(home, takeover=True, group=True) as shared:
-        shared.start()
-        in_use = use_all(shared)
+def test_all_features_survive_events_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, takeover=True, group=True) as stage:
+        stage.start()
+        in_use = use_all(stage)
         for event in (killed_worker, *events):
-            happen(shared, event, in_use)
-        wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")
+            run_event(stage, event, in_use)
+        wait_for(
+            lambda: [session["cache_group_members"] for session in stage.cluster.status()["sessions"]].count(2) == 2,
+            "the group",
+        )
 
 
 @one_case_a_day
@@ -133,24 +136,24 @@ def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: 
     "events", in_groups(2, killed_proxy, failover, killed_worker, killed_mount, compression, sync_and_back, compaction_of_all)
 )
 @pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
-def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_events_on_proxied_mounts(home: Path, directory: str, events: tuple[Event, ...]) -> None:
     with Stage(home, directory, takeover=True, group=not directory, proxied=True) as stage:
         stage.start()
         wait_for(lambda: [stage.cluster.proxy_of(name) for name in ("one", "two")] == ["n4", "n2"], "the mounts' nodes")
         in_use = use_all(stage)
         for event in events:
-            happen(stage, event, in_use)
+            run_event(stage, event, in_use)
 
 
 @one_case_a_day
 @pytest.mark.parametrize("events", in_groups(3, killed_proxy, failover, killed_proxy, killed_mount, sync_and_back))
-def test_events_while_everything_is_in_use_in_a_crowd(home: Path, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_events_in_a_crowd_of_sessions(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, "team", proxied=True) as stage:
         stage.cluster.mount_patch = "jepsen.crowd"
         stage.start()
         in_use = use_all(stage)
         for event in events:
-            happen(stage, event, in_use)
+            run_event(stage, event, in_use)
 
 
 @one_case_a_day
@@ -159,15 +162,13 @@ def test_events_while_everything_is_in_use_in_a_crowd(home: Path, events: tuple[
     in_groups(2, killed_worker, garbage_collection, compaction_of_all, dump_and_load, backup_and_restore, another_store),
 )
 @pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
-def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(
-    home: Path, directory: str, events: tuple[Event, ...]
-) -> None:
+def test_all_features_survive_volume_moves_between_raft_groups(home: Path, directory: str, events: tuple[Event, ...]) -> None:
     with Stage(home, directory, takeover=True, group=not directory, raft_groups=2) as stage:
         stage.start()
         in_use = use_all(stage)
         for event in (another_raft_group, *events):
-            happen(stage, event, in_use)
-        happen(stage, lambda stage: another_raft_group(stage) + garbage_collection(stage) + deep_check(stage), in_use)
+            run_event(stage, event, in_use)
+        run_event(stage, lambda stage: another_raft_group(stage) + garbage_collection(stage) + deep_check(stage), in_use)
 
 
 @one_case_a_day
@@ -177,18 +178,20 @@ def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(
 @pytest.mark.parametrize(
     ("takeover", "is_pod"), [(False, False), (True, False), (True, True)], ids=["plain", "takeover", "pod"]
 )
-def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_pod: bool, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_events_below_a_junction(
+    home: Path, takeover: bool, is_pod: bool, events: tuple[Event, ...]
+) -> None:
     with Stage(home, takeover=takeover, raft_groups=2, attached=True, is_pod=is_pod) as stage:
         stage.start()
         in_use = use_all(stage)
         for event in events:
             if takeover:
-                happen(stage, killed_worker, in_use)
-            happen(stage, event, in_use)
+                run_event(stage, killed_worker, in_use)
+            run_event(stage, event, in_use)
 
 
 @pytest.mark.full
-def test_data_changes_its_storage_class_while_everything_is_in_use(home: Path) -> None:
+def test_all_features_survive_storage_class_changes(home: Path) -> None:
     with bucket_with_classes(home) as bucket, Stage(home) as stage:
         stage.cluster.store = bucket
         stage.start()
@@ -196,33 +199,35 @@ def test_data_changes_its_storage_class_while_everything_is_in_use(home: Path) -
         stage.run("policy", "set", stage.cluster.url, "write=WARM", "--yes")
         in_use = use_all(stage)
         for event in (colder_class, compaction_of_all, archive_and_recall, backup_and_restore):
-            happen(stage, event, in_use)
+            run_event(stage, event, in_use)
 
 
-def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
+def run_event_during_runs(stage: Stage, event: Event, name: str) -> None:
     """The first mount sends runs before, during and after the event. Then the second must show their result."""
-    top, ended, made = stage.place(name).here, threading.Event(), dict[str, bytes]()
+    top = stage.place(name).here
+    ended = threading.Event()
+    expected: dict[str, bytes] = {}
     stage.run("quota", "set", top, "--bytes", "10GiB")  # the quota in FEATURES is too small for a lease
 
     def work() -> None:
         while not ended.is_set():
-            bursts.fill(folder := top / str(len(made)), b"first")  # a new directory comes with a lease
+            bursts.fill(folder := top / str(len(expected)), b"first")  # a new directory comes with a lease
             for size in (9000, 50, 3000, 20_000):
                 bursts.churn(folder, data := os.urandom(size))
                 let_pass(0.015, "the load is paced, but a batch does not become idle")
-            made[folder.name] = data
+            expected[folder.name] = data
 
     with ThreadPoolExecutor(1) as pool:
         working = pool.submit(work)
         try:
-            wait_for(lambda: made or working.done(), "the first runs")
+            wait_for(lambda: expected or working.done(), "the first runs")
             for copy in event(stage):
                 stage.cluster.unmount(copy.name)
         finally:
             ended.set()
         working.result()
     sync_file_system(top)
-    for folder, data in made.items():
+    for folder, data in expected.items():
         bursts.require_result(stage.tops[1] / name / folder, data)
 
 
@@ -239,7 +244,7 @@ def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
         pytest.param({"takeover": True}, [new_keys, killed_worker, killed_server], id="encrypted"),
     ],
 )
-def test_events_while_runs_are_in_flight(
+def test_runs_of_name_changes_in_flight_survive_events(
     home: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], events: list[Event]
 ) -> None:
     if new_keys in events:
@@ -248,14 +253,14 @@ def test_events_while_runs_are_in_flight(
     with Stage(home, **options) as stage:
         stage.start()
         for number, event in enumerate(events):
-            happen_during_runs(stage, event, f"{number}-{event.__name__}")
-        stage.is_whole()
+            run_event_during_runs(stage, event, f"{number}-{event.__name__}")
+        stage.assert_consistent()
 
 
 @pytest.mark.full
 @one_case_a_day
 @pytest.mark.parametrize("kind", ["plain", "token", "encrypted", "moved"])
-def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_works(
+def test_all_features_keep_their_data_and_work_after_a_cluster_restore(
     home: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     if kind == "encrypted":
@@ -268,18 +273,18 @@ def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_wo
         for event in (another_raft_group, another_store) if kind == "moved" else ():
             event(stage)
         sync_file_system(*stage.tops)
-        wanted = [seen(place.there) for place in places], seen_in_snapshots(stage.tops[1])
+        expected = [comparable_tree(place.there) for place in places], snapshot_trees(stage.tops[1])
         tokens = suspensions.SuspendedTokens(stage.cluster, stage.cluster.url)
         assert tokens.refused() == {"unsaved", "saved"}
         for place in places:  # other clients keep their access, also with another token of the same issuer
             place.check()
         restored_cluster(stage)
         assert tokens.refused() == {"saved"}
-        assert [seen(place.there) for place in places] == wanted[0]
-        assert seen_in_snapshots(stage.tops[1]) == wanted[1]
+        assert [comparable_tree(place.there) for place in places] == expected[0]
+        assert snapshot_trees(stage.tops[1]) == expected[1]
         in_use = use_all(stage, "after")
         for event in (garbage_collection, rehearsal):
-            happen(stage, event, in_use)
+            run_event(stage, event, in_use)
         for place in places:
             place.check()
 
@@ -295,31 +300,31 @@ def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> 
         wait_for(lambda: cluster.proxy_of("before") == "n2", "the mount's node")
         cluster.kill("n1", "n3")
         during = cluster.mount("during", url=url)
-        with (during / "file").open("rb") as kept:
+        with (during / "file").open("rb") as open_file:
             assert (before / "file").read_bytes() == place.contents
             cluster.kill("n2")
-            for top in (before, during):  # at the learner now
+            for top in (before, during):  # the learner serves both mounts now
                 assert not (top / "missing").exists()
                 assert (top / "file").read_bytes() == place.contents
             cluster.start_nodes(["n1", "n2", "n3"])
             wait_for(lambda: None not in map(cluster.proxy_of, ("before", "during")), "the leader to know both mounts")
-            os.posix_fadvise(kept.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            assert kept.read() == place.contents
+            os.posix_fadvise(open_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert open_file.read() == place.contents
         place.check()
 
 
 @pytest.mark.full
-def test_snapshots_outlast_failovers(home: Path) -> None:
+def test_snapshots_survive_failovers(home: Path) -> None:
     with Stage(home, nodes=3) as replicated:
         replicated.start()
         place = replicated.place("failover")
         in_use = [(place, snapshots(place))]
         for _ in range(2):
-            happen(replicated, failover, in_use)
+            run_event(replicated, failover, in_use)
 
 
 @pytest.mark.full
-def test_a_detour_and_a_handover_while_everything_is_in_use(home: Path) -> None:
+def test_all_features_survive_an_unreachable_leader_and_its_handover(home: Path) -> None:
     def handover(stage: Stage) -> list[Path]:
         (home / "slow").touch()
         wait_for(lambda: stage.cluster.leader() != "n1", "a handover")
@@ -331,11 +336,11 @@ def test_a_detour_and_a_handover_while_everything_is_in_use(home: Path) -> None:
         first.env = {**os.environ, bad_leader.SLOW_WHILE: str(home / "slow")}
         cluster.env[bad_leader.UNREACHABLE] = cluster.place("n1").listen
         stage.start()
-        happen(stage, handover, use_all(stage))
+        run_event(stage, handover, use_all(stage))
 
 
 @pytest.mark.full
-def test_a_mount_of_a_mirror_reaches_only_a_follower(home: Path) -> None:
+def test_a_mirrors_mount_can_write_when_it_reaches_only_a_follower(home: Path) -> None:
     (home / "second").mkdir()
     with Stage(home) as stage, Cluster(home / "second") as second:
         stage.start()
@@ -353,21 +358,23 @@ def test_a_mount_of_a_mirror_reaches_only_a_follower(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_switchover_and_a_failback_while_everything_is_in_use(home: Path) -> None:
+def test_all_features_survive_a_switchover_and_a_failback(home: Path) -> None:
     with Stage(home, takeover=True) as stage:
         stage.start()
-        happen(stage, lambda stage: switchover_and_back(stage) + garbage_collection(stage) + rehearsal(stage), use_all(stage))
+        run_event(
+            stage, lambda stage: switchover_and_back(stage) + garbage_collection(stage) + rehearsal(stage), use_all(stage)
+        )
 
 
 @pytest.mark.full
-def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
+def test_snapshots_survive_the_promotion_of_a_mirror(home: Path) -> None:
     with Stage(home) as source:
         source.start()
         place = source.place("promotion")
         snapshots(place)
         sync_file_system(*source.tops)
-        wanted = seen_in_snapshots(source.tops[1])
-        assert len(wanted) == 2
+        expected = snapshot_trees(source.tops[1])
+        assert len(expected) == 2
         mirror = start_mirror(source, "promoted")
         assert "is a mirror" in mirror.keelfs("backup", "run", mirror.url, check=False).stderr
         keelfs("mirror", "promote", mirror.address, "--yes")
@@ -383,7 +390,7 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
         source.cluster.unmount("writer")
         source.run("compact", mirror.url)
         source.run("gc", mirror.url, "--delete", "--older-than", "0s")
-        assert seen_in_snapshots(source.cluster.mount("reader", url=mirror.url)) == wanted
+        assert snapshot_trees(source.cluster.mount("reader", url=mirror.url)) == expected
         source.cluster.unmount("reader")
         source.run("fsck", mirror.url)
 
@@ -391,10 +398,10 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
 @pytest.mark.full
 @one_case_a_day
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
-def test_a_snapshot_alone_keeps_what_every_feature_has_made(
+def test_a_snapshot_keeps_the_data_of_all_features_after_live_files_are_removed(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
 ) -> None:
-    """In a pair, live files still have most of the data, and mounts have cached it. Here neither is so."""
+    """Unlike in the pair tests, no live file refers to the data here, and the mount that reads it has nothing cached."""
     if is_encrypted:
         keelfs("volume", "key", "create", home / "key")
         monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
@@ -402,46 +409,50 @@ def test_a_snapshot_alone_keeps_what_every_feature_has_made(
         stage.start()
         in_use, top = use_all(stage), stage.tops[1]
         sync_file_system(*stage.tops)
-        wanted = {path.name: seen(path) for path in top.iterdir() if path.name != ".trash"}
+        expected = {path.name: comparable_tree(path) for path in top.iterdir() if path.name != ".trash"}
         stage.volume.create_snapshot(".", "all")
         for place, _ in in_use:
             place.held.close()
         for name in FLAGGED:
             set_flags(top / "in-use-inode_flags" / name, 0)
         (top / "removed").mkdir()
-        for name in wanted:
+        for name in expected:
             (top / name).rename(top / "removed" / name)
         stage.run("file", "remove", "--skip-trash", "--wait", top / "removed")
         old_store = Path(stage.cluster.store.removeprefix("file://"))
         for event in (*[new_keys] * is_encrypted, compaction_of_all, garbage_collection, another_store):
             event(stage)
         shutil.rmtree(old_store)
-        then = stage.cluster.mount("cold") / ".snapshots" / "all"
-        assert {path.name: seen(path) for path in then.iterdir()} == wanted
-        stage.is_whole()
+        snapshot = stage.cluster.mount("cold") / ".snapshots" / "all"
+        assert {path.name: comparable_tree(path) for path in snapshot.iterdir()} == expected
+        stage.assert_consistent()
 
 
 @pytest.mark.full
-def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache_group(home: Path) -> None:
+def test_open_snapshot_files_survive_takeovers_with_passthrough_in_a_cache_group(home: Path) -> None:
     with Stage(home, takeover=True, group=True) as stage:
         stage.start()
-        wait_for(lambda: [one["cache_group_members"] for one in stage.cluster.status()["sessions"]].count(2) == 2, "the group")
+        wait_for(
+            lambda: [session["cache_group_members"] for session in stage.cluster.status()["sessions"]].count(2) == 2,
+            "the group",
+        )
         place, old = stage.place("open"), os.urandom(8 * FILE_BYTES_MIN)
         stage.held.enter_context(place.held)
         names = ("copied", "plain")
         for name in names:
             (place.here / name).write_bytes(old)
         stage.volume.create_snapshot(place.name, "v1")
-        then = place.here / ".snapshots" / "v1"
+        snapshot = place.here / ".snapshots" / "v1"
         for name in names:
             (place.there / name).write_bytes(old[::-1])
-        for folder in (then, place.here):
+        for folder in (snapshot, place.here):
             os.getxattr(folder / "copied", name_of(CacheAction.FINISH, 0))
         has_copies = [
-            CachedBytes.decode(os.getxattr(one / "copied", name_of(CacheAction.CHECK, 0))).copies for one in (then, place.here)
+            CachedBytes.decode(os.getxattr(directory / "copied", name_of(CacheAction.CHECK, 0))).copies
+            for directory in (snapshot, place.here)
         ]
         assert has_copies[0] == has_copies[1]  # the kernel may lack passthrough
-        fds = [place.open(then / name, os.O_RDONLY) for name in names]
+        fds = [place.open(snapshot / name, os.O_RDONLY) for name in names]
         killed_worker(stage)
         assert [os.pread(fd, len(old), 0) == old for fd in fds] == [True, True]
         assert (place.there / ".snapshots" / "v1" / "plain").read_bytes() == old
@@ -449,8 +460,8 @@ def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache
         stage.volume.delete_snapshot(place.name, "v1")
         killed_worker(stage)
         stage.volume.create_snapshot(place.name, "v1")
-        assert (then / "copied").read_bytes() == old[::-1]
+        assert (snapshot / "copied").read_bytes() == old[::-1]
         for fd in fds:
             with contextlib.suppress(OSError):
                 assert os.pread(fd, 100, 0) == old[:100]
-        stage.is_whole()
+        stage.assert_consistent()

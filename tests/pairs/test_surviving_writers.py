@@ -29,10 +29,10 @@ def mount(home: Path) -> Iterator[Held]:
         cluster.start()
         cluster.keelfs("grant", "add", "team", cluster.url)
         cluster.keelfs("token", "create", cluster.url, "--grant", "team", "--out", home / "token")
-        with mounted(held := Held(cluster, "held"), "--passthrough", "1G", "--token-file", home / "token"):
-            (held.path / "model").write_bytes(b"o" * SIZE)
-            with open(open_backed(held.path, held.path / "model"), "rb"):  # so that writers map the copy
-                yield held
+        with mounted(held_mount := Held(cluster, "held"), "--passthrough", "1G", "--token-file", home / "token"):
+            (held_mount.path / "model").write_bytes(b"o" * SIZE)
+            with open(open_backed(held_mount.path, held_mount.path / "model"), "rb"):  # so that writers map the copy
+                yield held_mount
 
 
 @contextlib.contextmanager
@@ -59,7 +59,7 @@ def restore(cluster: Cluster) -> None:
     cluster.server.start()
 
 
-def test_writers_go_on_when_access_is_back(mount: Held) -> None:
+def test_open_writers_continue_after_access_is_granted_again(mount: Held) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         cluster.keelfs("grant", "revoke", "team", cluster.url)
@@ -75,7 +75,7 @@ def test_writers_go_on_when_access_is_back(mount: Held) -> None:
 
 
 @pytest.mark.parametrize("during_takeover", [False, True])
-def test_a_mapping_outlives_its_session_if_the_state_has_not_gone_back(mount: Held, during_takeover: bool) -> None:
+def test_a_mapping_outlives_its_session_if_the_state_was_not_rolled_back(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         os.fsync(fd)
@@ -88,13 +88,13 @@ def test_a_mapping_outlives_its_session_if_the_state_has_not_gone_back(mount: He
             cluster.keelfs("grant", "add", "team", cluster.url)
         wait_for(lambda: not errno_of(os.listdir, mount.path), "the new session")
         mapping[1:2] = b"b"
-        errno_of(os.fsync, fd)  # it reports what the descriptor may have lost
+        errno_of(os.fsync, fd)  # the first fsync reports writes that may have been lost
         os.fsync(fd)
     assert stored(mount) == b"aboo"
 
 
 @pytest.mark.parametrize("during_takeover", [False, True])
-def test_nothing_that_they_write_after_a_restore_is_stored(mount: Held, during_takeover: bool) -> None:
+def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         os.fsync(fd)

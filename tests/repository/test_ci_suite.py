@@ -1,4 +1,4 @@
-"""`.ci/test` itself: its exit code, and that it leaves no processes behind."""
+"""Tests of `.ci/test` itself: it returns the right exit code and leaves no processes behind."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SUITE = ROOT / ".ci" / "suite.py"
 GOOD = "def test_one():\n    print('unseen')\n\ndef test_two(): pass\n"
 BAD = "import pytest\n\ndef test_bad():\n    assert 1 == 2, 'as it should be'\n\n@pytest.mark.skip\ndef test_left_out(): pass\n"
 BROKEN = "import no_such_module\n"
-#: Starts a process that is out of reach of signals to its group, tells its number, and never ends.
+#: A test that starts a process outside its own process group, writes that PID to a file, and hangs.
 ENDLESS = """
 import subprocess, time
 from pathlib import Path
@@ -31,7 +31,7 @@ def test_endless():
     Path({told!r}).write_text(str(child.pid))
     time.sleep(1000)
 """
-#: Waits for a mount that has read the request and never answers. Its clean-up and its fixture's never end either.
+#: A test that waits for a mount that reads the request and never answers. Its cleanup and its fixture's teardown hang too.
 UNANSWERED = """
 import ctypes, os, struct, threading, pytest
 
@@ -54,7 +54,7 @@ def test_unanswered(mount):
 """
 
 
-def has_ended(pid: str) -> bool:
+def has_exited(pid: str) -> bool:
     try:
         return Path("/proc", pid, "stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -69,7 +69,7 @@ def own_rootdir(tmp_path: Path) -> None:
 
 @pytest.fixture
 def suite(tmp_path: Path) -> Callable[..., subprocess.Popen[str]]:
-    """Starts it with one file for each text."""
+    """Return a function that writes each given text to a test file and starts the suite on those files."""
 
     def start(*texts: str) -> subprocess.Popen[str]:
         paths = [tmp_path / f"test_made_{number}.py" for number in range(len(texts))]
@@ -82,98 +82,100 @@ def suite(tmp_path: Path) -> Callable[..., subprocess.Popen[str]]:
 
 
 def test_a_failure_fails_the_run(suite: Callable[..., subprocess.Popen[str]]) -> None:
-    running = suite(GOOD, BAD, BROKEN)
-    said, _ = running.communicate(timeout=120)
-    assert running.returncode == 1
-    assert "1 failed, 2 passed, 1 skipped, 1 error in " in said
-    assert "as it should be" in said
+    process = suite(GOOD, BAD, BROKEN)
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == 1
+    assert "1 failed, 2 passed, 1 skipped, 1 error in " in output
+    assert "as it should be" in output
 
 
 @pytest.mark.full
 @pytest.mark.needs("namespaces")
-def test_mounts_are_seen_by_no_other_program(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
-    place = tmp_path / "place"
-    place.mkdir()
+def test_mounts_made_by_tests_are_invisible_to_other_programs(
+    suite: Callable[..., subprocess.Popen[str]], tmp_path: Path
+) -> None:
+    mountpoint = tmp_path / "place"
+    mountpoint.mkdir()
     script = f"""
 import os, subprocess
 
 def test_mount():
     assert os.readlink("/proc/self/ns/mnt") != {os.readlink("/proc/self/ns/mnt")!r}
     assert os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{{os.getppid()}}/ns/mnt"), "workers would share it"
-    subprocess.run(["mount", "-t", "tmpfs", "none", {str(place)!r}], check=True)
-    assert os.path.ismount({str(place)!r})
-    assert {str(place)!r} not in open("/proc/{os.getpid()}/mountinfo").read()
+    subprocess.run(["mount", "-t", "tmpfs", "none", {str(mountpoint)!r}], check=True)
+    assert os.path.ismount({str(mountpoint)!r})
+    assert {str(mountpoint)!r} not in open("/proc/{os.getpid()}/mountinfo").read()
 """
-    running = suite(script)
-    said, _ = running.communicate(timeout=120)
-    assert running.returncode == 0, said
-    assert "no mount namespace" not in said
+    process = suite(script)
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == 0, output
+    assert "no mount namespace" not in output
 
 
 @pytest.mark.full
 @pytest.mark.needs("namespaces")
-def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path) -> None:
+def test_the_suite_warns_and_continues_if_it_cannot_create_a_namespace(tmp_path: Path) -> None:
     path = tmp_path / "test_good.py"
     path.write_text(GOOD)
     command = ["setpriv", "--bounding-set", "-sys_admin", sys.executable, SUITE, "-n1", path]
     env = {**os.environ, "KEELFS_TEST_DIR": str(tmp_path)}
-    done = subprocess.run(command, capture_output=True, text=True, env=env, timeout=120, check=False)
-    assert done.returncode == 0, done.stdout
-    assert "no mount namespace of our own (Operation not permitted)" in done.stdout
-    assert " 2 passed in " in done.stdout
+    process = subprocess.run(command, capture_output=True, text=True, env=env, timeout=120, check=False)
+    assert process.returncode == 0, process.stdout
+    assert "no mount namespace of our own (Operation not permitted)" in process.stdout
+    assert " 2 passed in " in process.stdout
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupt_ends_what_was_started(
+def test_an_interrupt_kills_the_processes_that_tests_started(
     suite: Callable[..., subprocess.Popen[str]], tmp_path: Path, number: signal.Signals
 ) -> None:
-    told = tmp_path / "told"
-    running = suite(ENDLESS.format(told=str(told)))
-    wait_for(lambda: told.exists() and told.read_text(), "the endless test")
-    running.send_signal(number)
-    said, _ = running.communicate(timeout=120)
-    assert running.returncode == pytest.ExitCode.INTERRUPTED
-    assert "left behind, killed: sleep 1000" in said
-    wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
+    pid_file = tmp_path / "told"
+    process = suite(ENDLESS.format(told=str(pid_file)))
+    wait_for(lambda: pid_file.exists() and pid_file.read_text(), "the endless test")
+    process.send_signal(number)
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == pytest.ExitCode.INTERRUPTED
+    assert "left behind, killed: sleep 1000" in output
+    wait_for(lambda: has_exited(pid_file.read_text()), "the end of what was started")
 
 
 @pytest.mark.full
-def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
-    told = tmp_path / "told"
-    running = suite(ENDLESS.format(told=str(told)))
-    wait_for(lambda: told.exists() and told.read_text(), "the endless test")
-    running.send_signal(signal.SIGALRM)  # the watchdog's timer
-    said, _ = running.communicate(timeout=120)
-    assert running.returncode == pytest.ExitCode.TESTS_FAILED
-    assert "crashed while running" in said
-    assert "::test_endless" in said
-    end = "\n".join(said.splitlines()[-20:])
+def test_the_watchdog_stops_a_stuck_run_and_names_the_test(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
+    pid_file = tmp_path / "told"
+    process = suite(ENDLESS.format(told=str(pid_file)))
+    wait_for(lambda: pid_file.exists() and pid_file.read_text(), "the endless test")
+    process.send_signal(signal.SIGALRM)  # the watchdog's timer
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "crashed while running" in output
+    assert "::test_endless" in output
+    end = "\n".join(output.splitlines()[-20:])
     assert " test_endless < " in end
     assert "kernel, 1x: " in end or not os.access("/proc/self/stack", os.R_OK) or not has("namespaces")
-    wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
+    wait_for(lambda: has_exited(pid_file.read_text()), "the end of what was started")
 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_the_time_limit_ends_a_wait_for_a_mount_and_every_wait_after_it(
+def test_the_time_limit_interrupts_a_test_stuck_on_a_mount_and_its_teardown(
     suite: Callable[..., subprocess.Popen[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTEST_ADDOPTS", "-p tests.time_limits --tb=native")
-    running = suite(UNANSWERED)
+    process = suite(UNANSWERED)
     try:
-        said, _ = running.communicate(timeout=120)
+        output, _ = process.communicate(timeout=120)
     finally:
-        running.send_signal(signal.SIGALRM)
-    assert 'os.stat(mount / "file")' in said
-    assert "ERROR at teardown of test_unanswered" in said
+        process.send_signal(signal.SIGALRM)
+    assert 'os.stat(mount / "file")' in output
+    assert "ERROR at teardown of test_unanswered" in output
 
 
-def test_the_groups_name_tests_that_exist() -> None:
+def test_the_scheduling_groups_list_only_existing_test_paths() -> None:
     assert [path for path in (*groups.SHARED, *groups.SPLIT, *groups.WAITING) if not (ROOT / "tests" / path).exists()] == []
 
 
-def test_files_that_wait_alternate_with_files_that_compute() -> None:
+def test_mostly_idle_test_files_are_interleaved_with_cpu_bound_files() -> None:
     first, last = groups.WAITING[0], groups.WAITING[-1]
     places = groups.places_of(["a", "b", f"{last}c", f"{first}d"])
     assert sorted(places, key=places.__getitem__) == ["a", f"{first}d", f"{last}c", "b"]

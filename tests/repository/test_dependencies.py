@@ -38,7 +38,7 @@ TESTS: Final = (
     "system/ecosystem/test_fsspec.py",
     "system/ecosystem/test_fsspec_caches.py::test_a_failed_read_leaves_no_wrong_bytes_in_the_cache",
     "system/encoding/test_live_volumes.py::test_an_encrypted_volume_leaves_no_plaintext",
-    "system/gateway/test_s3_objects.py::test_gateway_and_mount_see_each_other_at_once",
+    "system/gateway/test_s3_objects.py::test_the_webdav_gateway_and_a_mount_see_each_others_changes_at_once",
     "system/gateway/test_s3_objects.py::test_the_transfer_manager_uploads_copies_and_downloads_in_parts",
     "system/gateway/test_webdav.py",
 )
@@ -64,11 +64,11 @@ def minimums() -> dict[str, Version]:
 
 
 def run(*command: str | Path) -> None:
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_the_generated_code_demands_no_more_than_is_declared() -> None:
+def test_generated_code_accepts_the_lowest_declared_protobuf_and_grpcio() -> None:
     code = "".join(path.read_text() for path in ROOT.glob("protos/*_pb2*.py"))
     assert max(map(Version, re.findall(r"Protobuf Python Version: (\S+)", code))) <= minimums()["protobuf"]
     [generator] = re.findall(r"grpcio-tools==(\S+)", (ROOT / "requirements-protoc.lock").read_text())

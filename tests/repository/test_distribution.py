@@ -1,4 +1,4 @@
-"""What `make wheel` builds: one package, which works in any project, and without its extras."""
+"""`make wheel` builds a single package that works in any project, even without its extras."""
 
 from __future__ import annotations
 
@@ -26,19 +26,24 @@ WITHOUT_EXTRAS = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL})); fr
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The contents of the wheel. `build` makes it from the sdist, so that is tested too."""
-    place = tmp_path_factory.mktemp("dist")
-    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", place, ROOT]
-    done = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    with zipfile.ZipFile(place / f"keelfs-{__version__}-py3-none-any.whl") as wheel:
-        wheel.extractall(place / "site-packages")
-    return place / "site-packages"
+    """The unpacked wheel. `build` makes the wheel from the sdist, so the sdist is tested too."""
+    dist_dir = tmp_path_factory.mktemp("dist")
+    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", dist_dir, ROOT]
+    process = subprocess.run(command, cwd=dist_dir, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    with zipfile.ZipFile(dist_dir / f"keelfs-{__version__}-py3-none-any.whl") as wheel:
+        wheel.extractall(dist_dir / "site-packages")
+    return dist_dir / "site-packages"
 
 
 def files_below(top: Path) -> set[str]:
     walked = os.walk(top, followlinks=True)
-    return {os.path.relpath(f"{at}/{name}", top) for at, _, names in walked for name in names if not name.endswith(".pyc")}
+    return {
+        os.path.relpath(f"{directory}/{name}", top)
+        for directory, _, names in walked
+        for name in names
+        if not name.endswith(".pyc")
+    }
 
 
 def test_the_wheel_has_one_package_with_all_its_files(installed: Path) -> None:
@@ -64,19 +69,21 @@ def without_extras(directory: Path, *words: str) -> subprocess.CompletedProcess[
 
 
 def test_the_command_line_loads_without_extras(tmp_path: Path) -> None:
-    done = without_extras(tmp_path, "--help")
-    assert (done.returncode, done.stderr) == (0, "")
+    process = without_extras(tmp_path, "--help")
+    assert (process.returncode, process.stderr) == (0, "")
 
 
 def test_only_the_optional_features_import_their_extras(tmp_path: Path) -> None:
-    """Commands import most modules late, so `--help` does not reach them. deptry accepts an extra anywhere."""
+    """Commands import most modules lazily, so `--help` does not cover them, and deptry allows an extra in any module."""
     optional = ("csi.", "dashboard.", "gateway.", "web_server", "metrics.tracing", "fuseclient.pyfuse3_driver")
     files = sorted(name for name in files_below(ROOT / "keelfs") if name.endswith(".py") and not name.endswith("__main__.py"))
     names = [name.removesuffix(".py").replace("/", ".") for name in files]
     modules = [f"keelfs.{name}".removesuffix(".__init__") for name in names if not name.startswith(optional)]
     program = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL})); list(map(__import__, sys.argv[1:]))"
-    done = subprocess.run([sys.executable, "-c", program, *modules], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(
+        [sys.executable, "-c", program, *modules], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert process.returncode == 0, process.stderr
 
 
 @pytest.mark.parametrize(
@@ -90,19 +97,19 @@ def test_only_the_optional_features_import_their_extras(tmp_path: Path) -> None:
     ],
 )
 def test_a_missing_extra_gives_one_line_that_says_what_to_install(tmp_path: Path, extra: str, words: str) -> None:
-    done = without_extras(tmp_path, *words.split())
-    [line] = done.stderr.splitlines()
+    process = without_extras(tmp_path, *words.split())
+    [line] = process.stderr.splitlines()
     assert f"install '.[{extra}]'" in line
-    assert (done.returncode, list(tmp_path.iterdir())) == (ExitCode.USAGE, [])
+    assert (process.returncode, list(tmp_path.iterdir())) == (ExitCode.USAGE, [])
 
 
-def test_the_table_of_extras_matches_the_project() -> None:
+def test_the_table_of_extras_matches_pyproject_toml() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert declared.keys() - {"dev"} == EXTRAS.keys()
     for extra, (_, modules) in EXTRAS.items():
         assert set(modules) <= {re.split(r"\W", requirement)[0] for requirement in declared[extra]}
 
 
-def test_the_changelog_and_the_chart_have_this_version() -> None:
+def test_the_changelog_and_the_helm_chart_have_the_package_version() -> None:
     assert re.findall(r"(?m)^## (.*)", (ROOT / "CHANGELOG.md").read_text())[0] in (__version__, "Unreleased")
     assert f"\nappVersion: {__version__}\n" in (ROOT / "packaging/helm/keelfs/Chart.yaml").read_text()

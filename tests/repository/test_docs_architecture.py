@@ -1,4 +1,4 @@
-"""docs/ARCHITECTURE.md stays true: every function that a document names exists, and one create() really goes that way."""
+"""The documents match the code: every function that they name exists, and a create() follows the documented path."""
 
 from __future__ import annotations
 
@@ -41,28 +41,28 @@ _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
 
 @functools.cache
 def names_in(path: Path) -> set[str]:
-    """Every class and function of a file, by its dotted name."""
-    found: set[str] = set()
+    """Return the dotted names of all classes and functions in a file."""
+    names: set[str] = set()
 
     def walk(body: ast.AST, prefix: str) -> None:
         for node in ast.iter_child_nodes(body):
             if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-                found.add(prefix + node.name)
+                names.add(prefix + node.name)
                 walk(node, f"{prefix}{node.name}.")
             elif not isinstance(node, ast.expr):
                 walk(node, prefix)
 
     walk(ast.parse(path.read_text()), "")
-    return found
+    return names
 
 
-def test_what_the_documents_name_is_there() -> None:
+def test_files_and_functions_named_in_the_docs_exist() -> None:
     missing = []
     for document in DOCUMENTS:
-        text, where = document.read_text(), document.relative_to(ROOT)
-        missing += [f"{where}: {file}:{name}" for file, name in _REFERENCE.findall(text) if not exists(file, name)]
-        missing += [f"{where}: {file}" for file in _FILE.findall(text) if not (ROOT / file).exists()]
-        missing += [f"{where}: {path}" for path in _TESTS.findall(text) if not any(ROOT.glob(path))]
+        text, page = document.read_text(), document.relative_to(ROOT)
+        missing += [f"{page}: {file}:{name}" for file, name in _REFERENCE.findall(text) if not exists(file, name)]
+        missing += [f"{page}: {file}" for file in _FILE.findall(text) if not (ROOT / file).exists()]
+        missing += [f"{page}: {path}" for path in _TESTS.findall(text) if not any(ROOT.glob(path))]
     assert not missing, "\n".join(missing)
 
 
@@ -71,7 +71,7 @@ def exists(file: str, name: str) -> bool:
     return path.is_file() and name in names_in(path)
 
 
-def test_the_journey_has_no_gap() -> None:
+def test_the_documented_steps_of_a_create_are_numbered_consecutively() -> None:
     assert [number for number, _, _ in steps()] == list(range(1, len(steps()) + 1))
     assert len(steps()) > 30
 
@@ -81,7 +81,7 @@ def steps() -> list[tuple[int, str, str]]:
 
 
 class Recorder:
-    """Which functions of ours are entered, in order, in all threads, while `on` is set."""
+    """A profiler hook that records calls of this repository's functions, in order and in all threads, while `on` is set."""
 
     def __init__(self) -> None:
         self.on = False
@@ -94,21 +94,21 @@ class Recorder:
 
 
 class Kernel:
-    """The kernel's end of /dev/fuse: a socket that keeps messages apart."""
+    """The kernel's end of /dev/fuse, simulated by a socket that preserves message boundaries."""
 
     def __init__(self) -> None:
-        self.theirs, self.ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.ours.setblocking(False)
+        self.driver_end, self.kernel_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.kernel_end.setblocking(False)
         self._unique = 0
 
     async def ask(self, opcode: p.Opcode, body: bytes) -> tuple[int, bytes]:
-        """Errno and body of the reply."""
+        """Send a request, and return the errno and the body of the reply."""
         self._unique += 1
         length = p.IN_HEADER_BYTES + len(body)
         header = p.IN_HEADER.pack(length, opcode, self._unique, p.ROOT_ID, 0, 0, os.getpid(), 0)
         loop = asyncio.get_running_loop()
-        await loop.sock_sendall(self.ours, header + body)
-        reply = await asyncio.wait_for(loop.sock_recv(self.ours, 1 << 16), 20)
+        await loop.sock_sendall(self.kernel_end, header + body)
+        reply = await asyncio.wait_for(loop.sock_recv(self.kernel_end, 1 << 16), 20)
         length, error, unique = p.OUT_HEADER.unpack_from(reply)
         assert (length, unique) == (len(reply), self._unique)
         return -error, reply[p.OUT_HEADER_BYTES :]
@@ -116,21 +116,21 @@ class Kernel:
 
 @pytest.fixture
 def recorder() -> Any:
-    found = Recorder()
-    threading.setprofile(found)
-    yield found
+    profiler = Recorder()
+    threading.setprofile(profiler)
+    yield profiler
     threading.setprofile(None)
 
 
 async def traced_create(home: Path, recorder: Recorder) -> tuple[int, bytes]:
-    """One create on a server, a log, a client and a driver in this process; only its own calls are recorded."""
+    """Run a server, a client and a kernel driver in this process, and record the calls of one create."""
     async with serving(home / "meta", volume=False) as server:
         await server.make_volume("data", store=f"file://{home / 'objects'}")
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
         store = open_store(f"file://{home / 'objects'}")
         files = FileSystem(meta, StoreDataPath(store, MetaSliceService(meta), DataSettings("data")))
         kernel = Kernel()
-        driver = KernelDriver(kernel.theirs.fileno(), files)
+        driver = KernelDriver(kernel.driver_end.fileno(), files)
         driving = asyncio.create_task(driver.serve())
         flags = int(p.InitFlag.DONT_MASK | p.InitFlag.BIG_WRITES)
         await kernel.ask(p.Opcode.INIT, p.INIT_IN.pack(7, 40, 0, flags) + bytes(48))
@@ -140,16 +140,16 @@ async def traced_create(home: Path, recorder: Recorder) -> tuple[int, bytes]:
         answer = await kernel.ask(p.Opcode.CREATE, body)
         sys.setprofile(None)
         recorder.on = False
-        kernel.ours.close()
+        kernel.kernel_end.close()
         await driving
-        kernel.theirs.close()
+        kernel.driver_end.close()
         await files.close()
         await meta.close()
         store.close()
     return answer
 
 
-async def test_one_create_goes_the_way_that_is_written(tmp_path: Path, recorder: Recorder) -> None:
+async def test_a_create_calls_the_documented_functions_in_order(tmp_path: Path, recorder: Recorder) -> None:
     code, body = await traced_create(tmp_path, recorder)
     assert code == 0
     (ino,) = struct.unpack_from("<Q", body)
@@ -163,47 +163,47 @@ async def test_one_create_goes_the_way_that_is_written(tmp_path: Path, recorder:
 
 
 def explain(number: int, file: str, name: str, before: list[tuple[str, str]], calls: list[tuple[str, str]]) -> str:
-    how: Callable[[tuple[str, str]], str] = ":".join
-    where = "it was called before the last step" if (file, name) in before else "it was not called at all"
-    return f"step {number}, {file}:{name}: {where}. All calls in order:\n" + "\n".join(map(how, calls))
+    format_call: Callable[[tuple[str, str]], str] = ":".join
+    reason = "it was called before the last step" if (file, name) in before else "it was not called at all"
+    return f"step {number}, {file}:{name}: {reason}. All calls in order:\n" + "\n".join(map(format_call, calls))
 
 
 _LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(#[^)\s]*)?\)")
 
 
-def test_links_lead_somewhere() -> None:
+def test_links_in_the_docs_resolve() -> None:
     broken = [
         f"{document.relative_to(ROOT)}: {target}{anchor}"
         for document in DOCUMENTS
         for target, anchor in _LINK.findall(document.read_text())
-        if not has_place(document.parent / target if target else document, anchor)
+        if not link_resolves(document.parent / target if target else document, anchor)
     ]
     assert not broken, "\n".join(broken)
 
 
-def has_place(path: Path, anchor: str) -> bool:
+def link_resolves(path: Path, anchor: str) -> bool:
     if not anchor or not path.exists():
         return path.exists()
     return anchor[1:] in map(anchor_of, re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE))
 
 
 def anchor_of(heading: str) -> str:
-    """As GitHub and most others make it."""
+    """Return the anchor that GitHub and most other renderers generate for a heading."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def test_the_index_of_decisions_is_complete() -> None:
     folder = ROOT / "docs/internals/decisions"
-    written = re.findall(r"^\| \[(\d{4})\]\(([^)]+)\) \| (.*) \|$", (folder / "README.md").read_text(), re.MULTILINE)
-    there = []
+    listed = re.findall(r"^\| \[(\d{4})\]\(([^)]+)\) \| (.*) \|$", (folder / "README.md").read_text(), re.MULTILINE)
+    on_disk = []
     for path in sorted(folder.glob("0*.md")):
         number, title = path.read_text().splitlines()[0].removeprefix("# ").split(": ", 1)
-        there.append((number, path.name, title))
+        on_disk.append((number, path.name, title))
         assert path.name.startswith(f"{number}-")
-    assert written == there
+    assert listed == on_disk
 
 
-def test_the_picture_of_the_layers_is_the_linters_contract() -> None:
+def test_the_layer_diagram_matches_the_import_linter_contract() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     [layers] = [contract["layers"] for contract in contracts if contract.get("containers") == ["keelfs"]]
     picture = (ROOT / "docs/ARCHITECTURE.md").read_text().partition("## Layers")[2].split("```")[1]

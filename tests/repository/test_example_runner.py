@@ -1,4 +1,4 @@
-"""The runner of the documents' examples notices what is wrong, and refreshes only what has changed."""
+"""The runner for the examples in the docs detects wrong examples, and refreshes only the output that has changed."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ uuid     6787f90c31f944a59df7e2c5457d0ae2"""
         ("0ae2", "0ae2\nwarning", False),
     ],
 )
-def test_only_what_varies_may_differ(old: str, new: str, is_same: bool) -> None:
+def test_example_output_may_differ_only_in_volatile_values(old: str, new: str, is_same: bool) -> None:
     assert old in SHOWN
     assert matches(Step("", tuple(SHOWN.splitlines())), SHOWN.replace(old, new).splitlines()) is is_same
 
 
-def test_an_elision_stands_for_lines_in_its_place() -> None:
+def test_an_elision_matches_any_lines_but_only_at_its_position() -> None:
     step = Step("", ("a", "[...]", "b", "c"))
     assert [matches(step, printed) for printed in ("abc", "axybc", "xabc", "abxc", "acb", "ac")] == [True, True, *[False] * 4]
 
 
-def test_a_note_masks_parts_of_lines_and_whole_lines() -> None:
+def test_a_varies_pattern_masks_parts_of_lines_and_whole_lines() -> None:
     step = Step("", ("2 files, 648 B",), varies=r"\d+ B$|^waiting.*")
     assert matches(step, ["waiting for n2", "2 files, 700 B"])
     assert not matches(step, ["3 files, 648 B"])
@@ -63,13 +63,15 @@ def test_a_refresh_keeps_elisions_and_the_changed_lines_between_them() -> None:
     assert refreshed(step, printed) == ("name other", "[...]", "trash_days 8", "[...]")
 
 
-def test_a_command_ends_where_the_shell_ends_it() -> None:
+def test_multiline_commands_are_split_as_the_shell_splits_them() -> None:
     commands = ["cat <<END\n# x\nEND", "echo a \\\n  b", "echo 'a\nb' |\n  cat", "f() {\n  true\n}", "true    # it's done"]
-    assert steps_of("".join(f"$ {command}\n# out\n" for command in commands)) == [Step(one, ("# out",)) for one in commands]
+    assert steps_of("".join(f"$ {command}\n# out\n" for command in commands)) == [
+        Step(command, ("# out",)) for command in commands
+    ]
 
 
-def followed(page: Path, text: str, place: str = "", program: str = "bash") -> str:
-    """The page after its examples have run."""
+def run_examples(page: Path, text: str, place: str = "", program: str = "bash") -> str:
+    """Write `text` to `page`, run its examples, and return the page's text afterwards."""
     page.write_text(text)
 
     def run(script: str) -> str:
@@ -95,7 +97,7 @@ def followed(page: Path, text: str, place: str = "", program: str = "bash") -> s
 )
 def test_a_wrong_example_fails(tmp_path: Path, note: str, session: str, error: str) -> None:
     with pytest.raises(AssertionError, match=error):
-        followed(tmp_path / "page.md", f"{note}```console\n{session}\n```\n")
+        run_examples(tmp_path / "page.md", f"{note}```console\n{session}\n```\n")
 
 
 def test_a_refresh_rewrites_only_the_blocks_that_differ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,11 +123,11 @@ Output:
 ```text
 {}```
 """
-    assert followed(tmp_path / "page.md", page.format("", "old", "")) == page.format("my-host\n", "unseen", "")
-    assert followed(tmp_path / "page.md", page.format("", "", ""), "run", sys.executable) == page.format("", "", "2\n")
+    assert run_examples(tmp_path / "page.md", page.format("", "old", "")) == page.format("my-host\n", "unseen", "")
+    assert run_examples(tmp_path / "page.md", page.format("", "", ""), "run", sys.executable) == page.format("", "", "2\n")
 
 
-def test_the_site_copies_only_the_commands() -> None:
+def test_the_copy_button_copies_commands_without_their_output() -> None:
     assert 'data-copy="cat &lt;&lt;END\nin\nEND\nls"' in html_of("$ cat <<END\nin\nEND\n# out\n$ ls\nfile")
 
 

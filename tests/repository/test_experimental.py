@@ -1,4 +1,4 @@
-"""The features that the promises of compatibility leave out say so where users meet them."""
+"""Features that are exempt from the compatibility promises are marked as experimental in their help and their pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A forked child does not depend on what its worker ran before, and says why it failed."""
+"""A forked child is independent of what its pytest worker ran before, and reports why it failed."""
 
 from __future__ import annotations
 

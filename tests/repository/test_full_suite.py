@@ -56,7 +56,7 @@ def run_part(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.full
-def test_a_rerun_runs_what_has_not_passed_with_the_same_seed(tmp_path: Path) -> None:
+def test_a_rerun_repeats_failed_and_skipped_tests_with_the_same_seed(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_examples.py").write_text(EXAMPLES)
     assert "run the whole part first" in run_part(tmp_path, "--rerun").stderr

@@ -21,7 +21,10 @@ def reserved_numbers(code: str) -> Iterator[int]:
 
 
 def problems(text: str) -> Iterator[str]:
-    """Yield the violations in a .proto file. A oneof may get new fields later, so it is ordered apart from its message."""
+    """Yield the style violations in a .proto file.
+
+    A oneof may gain fields later, so its order is checked separately from that of its message.
+    """
     blocks: list[tuple[str, list[int], list[int], list[int]]] = []  # the heading; its own, oneof and reserved numbers
     for above, line in pairwise(["", *map(str.strip, text.splitlines())]):
         code = line.partition("//")[0].strip()
@@ -43,12 +46,10 @@ def problems(text: str) -> Iterator[str]:
                 yield f"out of order: {heading}"
             if heading.startswith("oneof "):
                 blocks[-1][2].extend(own)
-            elif heading.startswith("message ") and {*range(1, max(own + in_oneofs, default=0))} - {
-                *own,
-                *in_oneofs,
-                *reserved,
-            }:
-                yield f"a number is neither used nor reserved: {heading}"
+            elif heading.startswith("message "):
+                used = own + in_oneofs
+                if set(range(1, max(used, default=0))) - {*used, *reserved}:
+                    yield f"a number is neither used nor reserved: {heading}"
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
@@ -66,5 +67,5 @@ def test_fields_are_commented_and_numbered_in_order(path: Path) -> None:
         ("// A.\nbool a = 2;", ["a number is neither used nor reserved"]),
     ],
 )
-def test_each_violation_is_found(body: str, expected: list[str]) -> None:
+def test_each_proto_style_violation_is_detected(body: str, expected: list[str]) -> None:
     assert [problem.partition(":")[0] for problem in problems(f"// M.\nmessage M {{\n{body}\n}}")] == expected

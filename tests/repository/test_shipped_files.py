@@ -1,4 +1,4 @@
-"""Alerts, runbook, board and metrics fit together."""
+"""The alerts, the runbook, the Grafana dashboard and the metrics are consistent with each other."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_promtool_accepts_configuration_and_rules() -> None:
     promtool("check", "rules", "--lint-fatal", RULES)
 
 
-def test_alerts_pages_and_index_agree() -> None:
+def test_every_alert_has_a_runbook_page_and_an_index_row() -> None:
     pages = {name: ROOT / alert["annotations"]["runbook"] for name, alert in ALERTS.items()}
     assert sorted(pages.values()) == sorted(set(RUNBOOK.iterdir()) - {RUNBOOK / "README.md"})
     listed = re.findall(r"^\| \[(\w+)\]\((.*?)\) \| (\w+) \|", INDEX, re.MULTILINE)
@@ -44,36 +44,40 @@ def test_the_reference_lists_every_finding_and_every_problem_has_an_alert() -> N
     assert {kind: alert for kind, level, alert in rows if alert or level != "warning"} == alert_of
 
 
-def test_every_alert_fires_in_a_story() -> None:
-    assert {f"KeelFS{one.alert}" for story in STORIES.values() for one in story.fires if one.summary} == set(ALERTS)
+def test_every_alert_fires_in_a_test_scenario() -> None:
+    assert {f"KeelFS{firing.alert}" for story in STORIES.values() for firing in story.fires if firing.summary} == set(ALERTS)
 
 
 @pytest.mark.parametrize("name", ALERTS)
-def test_the_page_of(name: str) -> None:
-    """It has all parts, explains its variables, and uses commands and options that exist."""
+def test_each_runbook_page_is_complete_and_uses_existing_commands(name: str) -> None:
+    """The page has all sections, explains its variables, and uses only commands and options that exist."""
     page = (ROOT / ALERTS[name]["annotations"]["runbook"]).read_text()
     assert re.findall(r"^##? (.*)$", page, re.MULTILINE) == [name, "Impact", "Find the cause", "Fix", "Check"]
-    assert [one for one in re.findall(r"\$([A-Z]+)", page) if f"`{one}`" not in page + INDEX] == []
+    assert [variable for variable in re.findall(r"\$([A-Z]+)", page) if f"`{variable}`" not in page + INDEX] == []
     for line in re.findall(r"^keelfs .*$", page, re.MULTILINE):
-        [command] = [one for one in COMMANDS if f"{line} ".startswith(f"{one} ")]
+        [command] = [candidate for candidate in COMMANDS if f"{line} ".startswith(f"{candidate} ")]
         assert {word for word in shlex.split(line) if word.startswith("-")} <= options(command), line
 
 
-def test_rules_and_board_use_metrics_of_the_catalog() -> None:
-    metrics = [one for group in catalog.SERVER for one in group.metrics] + list(health.METRICS)
-    known = {one.name + end for one in metrics for end in (("_bucket", "_count") if one.kind == "histogram" else ("",))}
+def test_alert_rules_and_panels_use_only_metrics_in_the_catalog() -> None:
+    metrics = [metric for group in catalog.SERVER for metric in group.metrics] + list(health.METRICS)
+    series_names = {
+        metric.name + suffix
+        for metric in metrics
+        for suffix in (("_bucket", "_count") if metric.kind == "histogram" else ("",))
+    }
     used = metrics_in(" ".join([RULES.read_text(), *(query for _, query in QUERIES), str(BOARD["templating"])]))
     assert "keelfs_session_certificate_expiry_timestamp_seconds" in used
-    assert used - known == set()
+    assert used - series_names == set()
 
 
-def test_panels_follow_the_variables() -> None:
-    assert [one["name"] for one in BOARD["templating"]["list"]] == ["datasource", "cluster", "volume"]
+def test_panels_use_the_datasource_and_cluster_variables() -> None:
+    assert [variable["name"] for variable in BOARD["templating"]["list"]] == ["datasource", "cluster", "volume"]
     assert {panel["datasource"]["uid"] for panel in BOARD["panels"] if panel["type"] != "row"} == {"$datasource"}
-    selectors = [(title, found) for title, query in QUERIES for found in re.findall(r"keelfs_\w+(\{.*?\})?", query)]
+    selectors = [(title, selector) for title, query in QUERIES for selector in re.findall(r"keelfs_\w+(\{.*?\})?", query)]
     assert {title for title, labels in selectors if labels and 'cluster="$cluster"' not in labels} == set()
 
 
-def test_the_live_test_scales_every_duration() -> None:
+def test_every_alert_duration_is_scaled_down_for_the_live_test() -> None:
     rules = re.sub(r"#.*", "", faster(RULES.read_text()))
     assert set(re.findall(r"\b\d+(ms|[smhdwy])\b", rules)) == {"ms"}

@@ -1,4 +1,4 @@
-"""Unmet needs skip tests and are counted, except in CI, where they fail them."""
+"""A test whose requirements are not met is skipped and counted. In CI, it fails instead."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def run_tests(folder: Path, no_skips: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_skips_are_counted_by_reason(tmp_path: Path) -> None:
-    done = run_tests(tmp_path, "")
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = run_tests(tmp_path, "")
+    assert process.returncode == 0, process.stdout + process.stderr
     assert (tmp_path / "skips").read_text().splitlines() == [
         "Tests passed: 1. Tests skipped: 3.",
         "     2  needs the program no-such-program",
@@ -43,6 +43,6 @@ def test_skips_are_counted_by_reason(tmp_path: Path) -> None:
     ]
 
 
-def test_in_ci_an_unmet_need_is_an_error(tmp_path: Path) -> None:
+def test_an_unmet_requirement_is_an_error_in_ci(tmp_path: Path) -> None:
     assert f"export {NO_SKIPS}=1" in (ROOT / ".ci/run").read_text()
     assert "1 failed, 1 passed, 1 skipped, 1 error" in run_tests(tmp_path, "1").stdout

@@ -1,4 +1,4 @@
-"""Style is a test: the shape of files and functions, and what the repository may name. import-linter checks the imports."""
+"""Style checks: the size and form of modules and functions, and forbidden references. import-linter checks the imports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from tests.kit.repository import ROOT, lines_with
 
 PACKAGES = ("keelfs", "metaserver", "raft", "protos", "fuseclient")
-TOOLS = ("bench", "jepsen")  # that nothing of the product may import
+TOOLS = ("bench", "jepsen")  # the product must not import these
 MODULES = sorted(
     path
     for package in (*PACKAGES, *TOOLS)
@@ -23,7 +23,7 @@ MODULES = sorted(
     if "_pb2" not in path.name and "__pycache__" not in path.parts
 )
 
-#: The exceptions without another base: one for each package, which its callers can catch. Private ones are exempt.
+#: The root exception classes: one for each package, which its callers can catch. Private classes are exempt.
 BASES = {
     "FsError",
     "FormatError",
@@ -54,14 +54,14 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
             yield from statements(child)
 
 
-def faults_of_shape(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST]) -> Iterator[str]:
+def style_violations(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST]) -> Iterator[str]:
     if path.stem in VAGUE:
         yield "name the noun it owns"
     if not ast.get_docstring(tree):
         yield "does not say what it owns"
     if len(text.splitlines()) > MODULE_LINES_MAX:
         yield "holds more than one noun"
-    # It loses a cancellation that comes with the result (Python 3.11, gh-86296): a task that is to end goes on.
+    # wait_for loses a cancellation that coincides with the result (Python 3.11, gh-86296), so a cancelled task keeps running.
     if "asyncio.wait_for(" in text:
         yield "use asyncio.timeout"
     for node in nodes:
@@ -73,18 +73,18 @@ def faults_of_shape(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST
 
 @functools.cache
 def survey() -> tuple[list[str], set[str]]:
-    """Parse each module once. Returns the faults of their shapes, and the exceptions that have no base of ours."""
+    """Parse each module once. Return the style violations, and the exception classes that have no KeelFS base class."""
     faults, roots = [], set()
     for path in MODULES:
         tree = ast.parse(text := path.read_text())
         nodes = list(statements(tree))
-        faults += [f"{relative(path)}: {fault}" for fault in faults_of_shape(path, text, tree, nodes)]
+        faults += [f"{relative(path)}: {fault}" for fault in style_violations(path, text, tree, nodes)]
         classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
         roots |= {node.name for node in classes if {"Exception", "ValueError"} & {ast.unparse(base) for base in node.bases}}
     return faults, roots
 
 
-def test_files_and_functions_keep_their_shape() -> None:
+def test_modules_and_functions_follow_the_style_rules() -> None:
     faults, _ = survey()
     assert faults == []
 
@@ -94,8 +94,8 @@ def test_each_package_has_one_base_for_its_exceptions() -> None:
     assert {name for name in roots if not name.startswith("_")} == BASES
 
 
-def test_the_state_machine_imports_no_library() -> None:
-    """Replicas must compute the same, whatever is installed. import-linter can only forbid libraries by name."""
+def test_the_state_machine_imports_no_third_party_library() -> None:
+    """Replicas must compute the same state, whatever is installed. import-linter can only forbid libraries by name."""
     nodes = [node for path in (ROOT / "keelfs/core").rglob("*.py") for node in statements(ast.parse(path.read_text()))]
     modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     modules |= {node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)}
@@ -104,37 +104,37 @@ def test_the_state_machine_imports_no_library() -> None:
 
 @pytest.mark.parametrize("package", PACKAGES[1:])
 def test_a_top_level_folder_is_imported_only_below_keelfs(package: str) -> None:
-    """Its classes would exist twice, and `except` and `isinstance` would miss the other copy."""
+    """Otherwise its classes would exist twice, and `except` and `isinstance` would miss the other copy."""
     with pytest.raises(ImportError, match=f"import keelfs.{package}, not {package}"):
         runpy.run_path(str(ROOT / package / "__init__.py"), run_name=package)
 
 
-def test_no_two_test_files_have_one_name() -> None:
-    """pytest cannot collect both in one run."""
+def test_names_of_test_files_are_unique() -> None:
+    """pytest cannot collect two files with the same name in one run."""
     names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
     assert {name for name in names if names.count(name) > 1} == set()
 
 
 def test_no_test_file_is_imported() -> None:
-    """What two of them share belongs in a module beside them, or in tests/kit."""
+    """Code that test files share belongs in a helper module next to them, or in tests/kit."""
     assert lines_with(r"^\s*(from|import) ([\w.]+\.)?test_|^\s*from tests[\w.]* import (.*, )?test_", "*.py") == []
 
 
-def test_nothing_names_a_private_machine() -> None:
-    """No file names the place of this clone, a package index, or a package's address."""
-    if len(ROOT.parts) > 2:  # a place such as /src is part of many paths
+def test_no_file_contains_local_paths_or_package_urls() -> None:
+    """No file contains the path of this checkout, or the URL of a package index or a package."""
+    if len(ROOT.parts) > 2:  # a short path such as /src occurs in many unrelated paths
         assert lines_with(rf"(?<![\w.]){re.escape(str(ROOT))}\b") == []
     assert lines_with(r"\w://[\w./-]+(/simple\b|\.whl\b)") == []
     assert lines_with("://", "*.lock") == []
     assert lines_with('"resolved"', "*/package-lock.json") == []
 
 
-def test_no_test_empties_the_caches_of_the_machine() -> None:
-    """That slows down all other tests. Use tests/kit/real/kernel_caches.py or posix_fadvise."""
+def test_no_test_drops_the_kernel_caches_of_the_whole_machine() -> None:
+    """Dropping them slows down all other tests. Use tests/kit/real/kernel_caches.py or posix_fadvise."""
     assert lines_with(r"drop_caches|os\.sync\(", "tests", f":!{relative(Path(__file__))}") == []
 
 
-#: All but the first run in a container, where they cannot import the first.
+#: Files that may call sleep(). Those under tests/kubernetes run in a container, where they cannot import waiting.py.
 MAY_SLEEP = {"tests/kit/waiting.py", "tests/kubernetes/harness/node_init.py", "tests/kubernetes/training_loop.py"}
 MAY_SLEEP |= {f"tests/kubernetes/stand_ins/{name}.py" for name in ("sidecar", "provisioner")}  # the real programs' timers
 MAY_SLEEP |= {"tests/sim/coherence/hosts.py"}  # its clock is simulated
@@ -152,7 +152,7 @@ def test_no_test_sleeps() -> None:
     assert sleeps == []
 
 
-def test_the_product_leaves_the_programs_random_numbers_alone() -> None:
-    """The Python API drew its jitter from them, in a thread. That changed the sequence of a program that had seeded them."""
+def test_the_product_does_not_use_the_global_random_generator() -> None:
+    """Regression: a thread of the Python API drew jitter from the global generator, which disturbed programs that seed it."""
     product = [path for path in MODULES if not relative(path).startswith(TOOLS)]
     assert [relative(path) for path in product if re.search(r"(?<![\w.])random\.[a-z]+\b", path.read_text())] == []

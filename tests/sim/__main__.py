@@ -1,4 +1,4 @@
-"""python -m tests.sim: run seeds by hand, and print what happens in one.
+"""python -m tests.sim: run simulation seeds manually, and optionally print their events.
 
 python -m tests.sim --seed 17 -v      one seed, every event
 python -m tests.sim --from 0 --count 500
@@ -16,14 +16,14 @@ from tests.sim.run import run_seed
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description="Deterministic simulation of a KeelFS cluster.")
-    parser.add_argument("--seed", type=int, help="run this one")
-    parser.add_argument("--from", type=int, default=0, dest="first", help="the first of many")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed of a range")
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("-v", "--verbose", action="store_true", help="print every event")
-    parser.add_argument("--stop", action="store_true", help="at the first failure")
+    parser.add_argument("--stop", action="store_true", help="stop at the first failure")
     options = parser.parse_args()
     seeds = [options.seed] if options.seed is not None else range(options.first, options.first + options.count)
-    logging.disable()  # nodes warn of disks that are full, as they should
+    logging.disable()  # nodes would log expected warnings about full disks
     failed = 0
     started = time.perf_counter()
     for seed in seeds:

@@ -1,4 +1,4 @@
-"""A whole simulated cluster: seats, network, clients, laws; and the questions that a test or the end of a run asks of it."""
+"""A simulated cluster: its nodes, network, clients and invariant checks, with queries for tests and the final checks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.sim.seat import Seat
 from tests.sim.setting import Answer, Attempt, Setting, Tuning
 from tests.sim.world import Violation, World
 
-SETTLE_S = 20.0  # within which a healed cluster must work again, and agree
+SETTLE_S = 20.0  # a healed cluster must accept writes and converge within this time
 
 
 class Cluster:
-    """`voters` found it; `spares` are there, prepared to join."""
+    """A cluster with `voters` initial members, and `spares` further nodes that are ready to join."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Cluster:
         self.client_loss = 0.0
         self.has_lost_disk = False
         self.clients: list[Client] = []
-        self.asked: list[Call] = []  # besides what clients did
+        self.asked: list[Call] = []  # calls made through `ask`, which are in no client's history
         self.admin = Admin(self)
         names = [f"n{i + 1}" for i in range(voters + spares)]
         self.seats = {name: Seat(self.setting, name) for name in names}
@@ -65,18 +65,18 @@ class Cluster:
         self.clients.append(client)
         return client
 
-    # -- questions -----------------------------------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------------------------------
 
     def running(self) -> list[Process]:
         return [seat.process for seat in self.seats.values() if seat.process is not None]
 
     def leader(self) -> Process | None:
-        """The one that leads in the highest term."""
+        """Return the leader with the highest term, if there is any leader."""
         leaders = [process for process in self.running() if process.node.role == LEADER]
         return max(leaders, key=lambda process: process.node.term, default=None)
 
     def members(self) -> Membership:
-        """As the leader knows them, or for want of one whoever knows most of what is committed."""
+        """Return the leader's membership or, without a leader, the newest one that a running node has applied."""
         leader = self.leader()
         if leader is not None:
             return leader.raft_log.membership
@@ -93,7 +93,7 @@ class Cluster:
         return leader
 
     def elect(self, name: str, limit_s: float = 10.0) -> Process:
-        """See to it that this one leads: whenever it may, it stands for election first."""
+        """Make node `name` the leader, by a leadership transfer or by letting its election timer fire first."""
 
         asked_at = -1.0
 
@@ -117,7 +117,7 @@ class Cluster:
         return self.process(name)
 
     def ask(self, name: str, op: Op, session: int = 99, seq: int = 1, padding: int = 0) -> list[Answer]:
-        """One question to one node, not asked again; where its answer will be."""
+        """Send `op` to one node, without retries. Return a list to which the answer will be appended."""
         answers: list[Answer] = []
         call = Call(f"to {name}", op, self.world.now)
         self.asked.append(call)
@@ -132,7 +132,7 @@ class Cluster:
         return answers
 
     def call(self, op: Op, client: Client | None = None, limit_s: float = 15.0) -> Call:
-        """Have a client do this and wait for its answer."""
+        """Run `op` on a client and wait for the answer."""
         call = (client or self.add_client()).run(op)
         if not self.world.run_while(lambda: call.answer is None, limit_s, 0.01):
             raise Violation(f"liveness: no answer to {op} within {limit_s} s")
@@ -141,7 +141,7 @@ class Cluster:
     # -- the end of a run ----------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Everything works from now on, and everybody who may run does."""
+        """Remove all faults, resume paused nodes, and restart stopped nodes unless they have refused to start."""
         self.network.heal()
         self.network.weather = CALM
         self.client_loss = 0.0
@@ -158,7 +158,7 @@ class Cluster:
         self.settle()
 
     def settle(self) -> None:
-        """After `heal`: clients end, a write succeeds, all members come to the same state, histories are explained."""
+        """After `heal`, stop the clients and check that a write succeeds, the members converge and the history is valid."""
         for client in self.clients:
             client.stopped = True
         self.call(Op("add", "n0", "1"), limit_s=SETTLE_S)
@@ -175,7 +175,7 @@ class Cluster:
         return [process for process in self.running() if process.name in members]
 
     def _agreed(self) -> bool:
-        """Every member that can run has everything."""
+        """Return whether all running members have applied every committed entry and have the same digest."""
         processes = self._members_running()
         last = max(self.laws.committed, default=0)
         return (

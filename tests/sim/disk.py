@@ -1,4 +1,4 @@
-"""The disk under one simulated node: faulty_disk.FaultyDisk, which can also be full for a while and have its bits flipped."""
+"""The disk of a simulated node: a faulty_disk.FaultyDisk that can also be temporarily full and have bits flipped."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ class SimDisk(FaultyDisk):
         return super().open(path, create=create)
 
     def write_durable(self, fd: int, data: bytes, offset: int) -> None:
-        """On a full disk only space that was written before can be written."""
+        """Write and sync. On a full disk, a write that would extend the file fails with ENOSPC."""
         if self.full and offset + len(data) > self.size(fd):
             raise OSError(errno.ENOSPC, "no space left on device")
         super().write_durable(fd, data, offset)
 
     def flip_bit(self, rng: random.Random, path: str, start: int, stop: int) -> None:
-        """Of what is on the disk and in the cache alike."""
+        """Flip one random bit in the byte range [start, stop) of a file, both on disk and in the page cache."""
         file = self.names[path]
-        at, bit = rng.randrange(start, stop), 1 << rng.randrange(8)
+        offset, bit = rng.randrange(start, stop), 1 << rng.randrange(8)
         for data in (file.cached, file.durable):
-            if at < len(data):
-                data[at] ^= bit
+            if offset < len(data):
+                data[offset] ^= bit
 
     def copy(self) -> SimDisk:
-        """An image of it, taken while no process runs."""
+        """Return an independent copy of the disk. No process may be running on it."""
         disk = SimDisk()
         disk._take(self.killed())
         for path, file in disk.names.items():
@@ -53,10 +53,10 @@ class SimDisk(FaultyDisk):
         return self._next(self.killed())
 
     def _next(self, disk: FaultyDisk) -> SimDisk:
-        mine = SimDisk()
-        mine._take(disk)
-        mine.full = self.full
-        return mine
+        successor = SimDisk()
+        successor._take(disk)
+        successor.full = self.full
+        return successor
 
     def _take(self, disk: FaultyDisk) -> None:
         self.names, self.history = disk.names, disk.history

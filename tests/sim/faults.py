@@ -1,7 +1,7 @@
-"""The faults of a random run: drawn from the seed before it begins, so that a failure can print them.
+"""The faults of a random run. They are drawn from the seed before the run begins, so that a failure can print them.
 
-Each fault begins at a time, acts on the cluster as it is then, and ends after a while. A minority of disks may be lost,
-never more: what is on a majority counts as safe, and no promise outlives a majority of disks.
+Each fault starts at a planned time, acts on the cluster's state at that moment, and lasts for a limited time. At most a
+minority of the disks is lost, because Raft guarantees nothing after the loss of a majority.
 """
 
 from __future__ import annotations
@@ -22,21 +22,24 @@ from tests.sim.setting import Answer
 class Planned:
     at: float
     name: str
-    seconds: float  # until it ends, where it does
-    chance: int  # a seed of its own, so that leaving one out changes no other
+    seconds: float  # the duration, for faults that have one
+    seed: int  # each fault has its own seed, so that removing one does not change the others
 
     def __str__(self) -> str:
         return f"{self.at:7.3f}  {self.name} ({self.seconds:.3f} s)"
 
 
 def plan(rng: random.Random, until: float, only: Sequence[str] = ()) -> list[Planned]:
-    """`only`: of these kinds; else of a few that chance picks, because many kinds together hide each other."""
-    favourites = only or rng.sample(sorted(FAULTS), rng.randint(2, 6))
+    """Draw a schedule of faults that start before `until`, sorted by time.
+
+    The faults are of the kinds in `only`. By default a few kinds are chosen at random, because too many kinds mask each other.
+    """
+    kinds = only or rng.sample(sorted(FAULTS), rng.randint(2, 6))
     count = rng.randint(3, 14)
     faults = [
         Planned(
             rng.uniform(0.5, until),
-            rng.choice(favourites),
+            rng.choice(kinds),
             rng.choice((0.05, 0.3, 1.0, 3.0)) * rng.uniform(0.5, 1.5),
             rng.getrandbits(32),
         )
@@ -46,7 +49,7 @@ def plan(rng: random.Random, until: float, only: Sequence[str] = ()) -> list[Pla
 
 
 def weather(rng: random.Random) -> Weather:
-    """What chance does to messages for the whole run."""
+    """Draw the message delays and failure rates for a whole run."""
     if rng.random() < 0.3:
         return Weather()
     return Weather(
@@ -60,7 +63,7 @@ def weather(rng: random.Random) -> Weather:
 
 def begin(cluster: Cluster, fault: Planned) -> None:
     cluster.world.trace(f"fault: {fault.name} for {fault.seconds:.3f} s")
-    FAULTS[fault.name](cluster, random.Random(fault.chance), fault.seconds)
+    FAULTS[fault.name](cluster, random.Random(fault.seed), fault.seconds)
 
 
 # -- the network -------------------------------------------------------------------------------------------------------------
@@ -82,13 +85,13 @@ def _isolate_leader(cluster: Cluster, rng: random.Random, seconds: float) -> Non
 
 
 def _one_way(cluster: Cluster, rng: random.Random, seconds: float) -> None:
-    """One node is heard and hears nothing, or the other way round, or between two only."""
+    """Drop either the incoming or the outgoing messages of one node, for all of its peers or for just one."""
     names = sorted(cluster.seats)
-    one = rng.choice(names)
-    others = [name for name in names if name != one]
-    some = others if rng.random() < 0.5 else [rng.choice(others)]
-    deaf = rng.random() < 0.5
-    cluster.network.cut |= {(other, one) if deaf else (one, other) for other in some}
+    victim = rng.choice(names)
+    others = [name for name in names if name != victim]
+    peers = others if rng.random() < 0.5 else [rng.choice(others)]
+    drops_incoming = rng.random() < 0.5
+    cluster.network.cut |= {(other, victim) if drops_incoming else (victim, other) for other in peers}
     cluster.world.after(seconds, cluster.network.heal)
 
 
@@ -124,7 +127,7 @@ def _crash_all(cluster: Cluster, rng: random.Random, seconds: float) -> None:
 
 
 def _power_during_write(cluster: Cluster, rng: random.Random, seconds: float) -> None:
-    """The machine goes down in the middle of some write that is still to come; its process starts again by itself."""
+    """Cut a machine's power in the middle of a future write. Its process restarts automatically."""
     process = cluster.seats[rng.choice(sorted(cluster.seats))].process
     if process is not None:
         process.seat.disk.plan(rng.randint(1, 30), Fault.POWER)
@@ -164,7 +167,7 @@ def _write_fails(cluster: Cluster, rng: random.Random, seconds: float) -> None:
 
 
 def _lose_disk(cluster: Cluster, rng: random.Random, seconds: float) -> None:
-    """A follower's disk is gone: it comes back empty, is refused, and is removed and added again by its operator."""
+    """Replace a follower's disk with an empty one. Its peers refuse the node until the operator removes and re-adds it."""
     seat = _dispensable(cluster, rng)
     if seat is None:
         return
@@ -180,9 +183,9 @@ def _lose_disk(cluster: Cluster, rng: random.Random, seconds: float) -> None:
 
 
 def _flip_bit(cluster: Cluster, rng: random.Random, seconds: float) -> None:
-    """One bit of a follower's files, while it is down. It must be noticed, or be of no importance.
+    """Flip one bit in a follower's files while it is down. The damage must be either detected or harmless.
 
-    Not in the last segment of the log: a damaged record with nothing after it cannot be told from a write that was cut off.
+    The last log segment is exempt, because a damaged final record is indistinguishable from a torn write.
     """
     seat = _dispensable(cluster, rng)
     if seat is None:
@@ -196,82 +199,82 @@ def _flip_bit(cluster: Cluster, rng: random.Random, seconds: float) -> None:
     seat.damaged = f"a bit of {path} is flipped"
     cluster.world.trace(f"{seat.name}: {seat.damaged}")
     seat.restart_after(seconds)
-    _watch(cluster, seat, seconds + 0.5)
+    _replace_if_refused(cluster, seat, seconds + 0.5)
 
 
-def _watch(cluster: Cluster, seat: Seat, seconds: float, looks: int = 10) -> None:
-    """Its operator looks now and then whether it has been refused, or has stopped, for what is on its disk."""
+def _replace_if_refused(cluster: Cluster, seat: Seat, seconds: float, checks_left: int = 10) -> None:
+    """Act as the operator: check periodically whether the node is down because of its damaged disk, and replace the disk."""
 
-    def look() -> None:
+    def check() -> None:
         if seat.process is None and seat.refusal:
             _replace(cluster, seat)
-        elif looks:
-            _watch(cluster, seat, 1.0, looks - 1)
+        elif checks_left:
+            _replace_if_refused(cluster, seat, 1.0, checks_left - 1)
 
-    cluster.world.after(seconds, look)
+    cluster.world.after(seconds, check)
 
 
 def _dispensable(cluster: Cluster, rng: random.Random) -> Seat | None:
-    """A voter that the cluster can do without, once per run."""
+    """Choose a follower whose disk the cluster can afford to lose, or return None. A run loses at most one disk."""
     leader = cluster.leader()
     if leader is None or cluster.has_lost_disk:
         return None
     voters = leader.raft_log.membership.voters
     if (change := leader.node._unconfirmed) is not None:
         voters &= change.after.voters  # a voter may have confirmed this change already, and cannot take that back
-    able = [name for name in sorted(voters) if name != leader.name and cluster.seats[name].fresh]
-    if len(voters) < 3 or not able:
+    candidates = [name for name in sorted(voters) if name != leader.name and cluster.seats[name].fresh]
+    if len(voters) < 3 or not candidates:
         return None
     cluster.has_lost_disk = True
-    return cluster.seats[rng.choice(able)]
+    return cluster.seats[rng.choice(candidates)]
 
 
 def _replace(cluster: Cluster, seat: Seat) -> None:
     seat.replace_disk()
     seat.start()
-    _take_in_again(cluster, seat)
+    _rejoin(cluster, seat)
 
 
 # -- members -----------------------------------------------------------------------------------------------------------------
 
 
-def _take_in_again(cluster: Cluster, seat: Seat, tries: int = 60) -> None:
-    """As its operator would: remove the old disk, add the new one, promote it; each when the one before has come about."""
+def _rejoin(cluster: Cluster, seat: Seat, tries: int = 60) -> None:
+    """Act as the operator: remove the node's old incarnation, add the new one and promote it, one step after the other."""
     if cluster.running():
         member = cluster.members().get(seat.name)
         if member is None:
-            cluster.admin.change(lambda now: members.add(now, seat.member))
+            cluster.admin.change(lambda membership: members.add(membership, seat.member))
         elif member.incarnation != seat.incarnation:
-            cluster.admin.change(lambda now: members.remove(now, seat.name))
+            cluster.admin.change(lambda membership: members.remove(membership, seat.name))
         elif not member.voter:
-            cluster.admin.change(lambda now: members.promote(now, seat.name))
+            cluster.admin.change(lambda membership: members.promote(membership, seat.name))
         else:
             return
     if tries:
-        cluster.world.after(0.3, lambda: _take_in_again(cluster, seat, tries - 1))
+        cluster.world.after(0.3, lambda: _rejoin(cluster, seat, tries - 1))
 
 
 def _change_members(cluster: Cluster, rng: random.Random, seconds: float) -> None:
-    """Add a spare, promote a learner, or remove one of more than three; whatever is possible."""
+    """Promote a learner, add a spare node, or remove one of at least three voters, as far as possible."""
     leader = cluster.leader()
     if leader is None:
         return
-    now = leader.raft_log.membership
-    outside = [name for name in sorted(cluster.seats) if name not in now and cluster.seats[name].fresh]
-    learners = [member.name for member in now.members if not member.voter]
+    membership = leader.raft_log.membership
+    outside = [name for name in sorted(cluster.seats) if name not in membership and cluster.seats[name].fresh]
+    learners = [member.name for member in membership.members if not member.voter]
     if learners and rng.random() < 0.7:
         name = rng.choice(learners)
         cluster.admin.change(lambda m: members.promote(m, name))
     elif outside and rng.random() < 0.7:
         member = cluster.seats[rng.choice(outside)].member
         cluster.admin.change(lambda m: members.add(m, member))
-    elif len(now.voters) > 2:
-        name = rng.choice(sorted(now.voters))
-        cluster.admin.change(lambda m: members.remove(m, name), then=lambda answer: _gone(cluster, name, answer))
+    elif len(membership.voters) > 2:
+        name = rng.choice(sorted(membership.voters))
+        cluster.admin.change(lambda m: members.remove(m, name), then=lambda answer: _retire_if_removed(cluster, name, answer))
 
 
-def _gone(cluster: Cluster, name: str, answer: Answer) -> None:
-    """A removed node is switched off, as its operator would; its disk is of no use any more."""
+def _retire_if_removed(cluster: Cluster, name: str, answer: Answer) -> None:
+    """Shut a node down permanently if its removal has succeeded, as an operator would."""
     if answer == "changed":
         seat = cluster.seats[name]
         seat.fresh = False

@@ -1,7 +1,7 @@
 """Records the clients' calls and answers, and checks that one order of events explains all of them (linearizability).
 
-Wing and Gong's search, one key at a time (linearizability is local: Herlihy and Wing 1990, theorem 1), remembering
-configurations that led nowhere (Lowe 2017). An operation without an answer may have happened at any time after its call, or
+This is Wing and Gong's search, run on one key at a time (linearizability is local: Herlihy and Wing 1990, theorem 1), with a
+cache of visited configurations (Lowe 2017). An operation without an answer may have taken effect at any time after its call, or
 never.
 """
 
@@ -22,7 +22,7 @@ class Call:
     op: Op
     called_at: float
     returned_at: float = NEVER
-    answer: Value | None = None  # None: unknown, if it happened at all
+    answer: Value | None = None  # None if the outcome is unknown
 
     def __str__(self) -> str:
         end = "?" if self.answer is None else f"{self.returned_at:.4f}"
@@ -36,47 +36,50 @@ class NotLinearizable(AssertionError):
 
 
 def check(calls: Iterable[Call]) -> None:
-    """Raises NotLinearizable."""
+    """Raise NotLinearizable unless the calls on every key are linearizable."""
     by_key: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         if call.answer is not None or call.op.kind != "read":
             by_key[call.op.key].append(call)
-    for key, some in sorted(by_key.items()):
-        some.sort(key=lambda call: (call.called_at, call.returned_at))
-        if not _explained(initial(key), some):
-            raise NotLinearizable(key, some)
+    for key, key_calls in sorted(by_key.items()):
+        key_calls.sort(key=lambda call: (call.called_at, call.returned_at))
+        if not _is_linearizable(initial(key), key_calls):
+            raise NotLinearizable(key, key_calls)
 
 
-def _explained(value: Value, calls: list[Call]) -> bool:
-    """Depth first over (which calls have taken effect, the value then)."""
-    must = sum(1 << i for i, call in enumerate(calls) if call.answer is not None)
+def _is_linearizable(value: Value, calls: list[Call]) -> bool:
+    """Search depth first for a valid order. A configuration is a bit mask of the applied calls and the resulting value."""
+    required = sum(1 << i for i, call in enumerate(calls) if call.answer is not None)
     start = (0, value)
     seen = {start}
     stack = [start]
     while stack:
-        done, value = stack.pop()
-        if done & must == must:
+        applied, value = stack.pop()
+        if applied & required == required:
             return True
-        for i in _may_be_next(done, calls):
+        for i in _may_be_next(applied, calls):
             call = calls[i]
             after, answer = step(value, call.op)
             if call.answer is not None and answer != call.answer:
                 continue
-            configuration = (done | 1 << i, after)
+            configuration = (applied | 1 << i, after)
             if configuration not in seen:
                 seen.add(configuration)
                 stack.append(configuration)
     return False
 
 
-def _may_be_next(done: int, calls: list[Call]) -> list[int]:
-    """Those that were called before any other that is left has returned. Calls are sorted by when they were called."""
+def _may_be_next(applied: int, calls: list[Call]) -> list[int]:
+    """Return the indexes of the calls that may take effect next, given the bit mask of the `applied` calls.
+
+    These are the remaining calls that started before any remaining call returned. `calls` must be sorted by start time.
+    """
     horizon = NEVER
     open_calls: list[int] = []
     for i, call in enumerate(calls):
         if call.called_at > horizon:
             break
-        if not done >> i & 1:
+        if not applied >> i & 1:
             open_calls.append(i)
             horizon = min(horizon, call.returned_at)
     return [i for i in open_calls if calls[i].called_at <= horizon]

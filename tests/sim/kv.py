@@ -1,7 +1,7 @@
 """The state machine of the simulator: a few keys, exactly-once sessions, and a digest of everything that ever happened.
 
-`step` is the whole meaning of an operation on one key; the machine applies it and the linearizability checker explains
-histories with it, so the two cannot disagree. Values are immutable. Deterministic: no clock, no randomness.
+`step` defines the semantics of an operation on one key. The machine and the linearizability checker both use it, so they cannot
+disagree. Values are immutable, and the machine uses neither a clock nor randomness.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ EMPTY_DIGEST: Final = bytes(DIGEST_SIZE)
 
 
 class Op(NamedTuple):
-    """add: a number plus `a`; append: a list longer by `a`; cas: a number becomes `b` if it is `a`; read."""
+    """An operation on one key.
+
+    "add" adds `a` to a number, "append" appends `a` to a list, "cas" sets a number to `b` if it equals `a`, and "read" returns
+    the value.
+    """
 
     kind: str
     key: str
@@ -27,9 +31,9 @@ class Op(NamedTuple):
 
 class Command(NamedTuple):
     session: int
-    seq: int  # per session, from 1; a session has one command under way at a time
+    seq: int  # per session, from 1; a session has one command in flight at a time
     op: Op
-    padding: int = 0  # bytes that only make it longer
+    padding: int = 0  # the number of filler bytes in the payload
 
 
 def initial(key: str) -> Value:
@@ -37,7 +41,7 @@ def initial(key: str) -> Value:
 
 
 def step(value: Value, op: Op) -> tuple[Value, Value]:
-    """The value after `op`, and the answer."""
+    """Return the value after `op`, and the answer for the client."""
     if op.kind == "read":
         return value, value
     if op.kind == "append":
@@ -64,7 +68,7 @@ def decode(payload: bytes) -> Command:
 
 @dataclass
 class Machine:
-    """`effects` is for the checker, not part of the state: what the last call of `apply` did, if it did something."""
+    """A key-value state machine that deduplicates commands by session and sequence number."""
 
     index: int = 0
     digest: bytes = EMPTY_DIGEST
@@ -73,31 +77,31 @@ class Machine:
     remembers_sessions = True
 
     def apply(self, index: int, payload: bytes) -> tuple[Value, Command | None]:
-        """The answer, and the command if it took effect now (None: it did so before)."""
+        """Apply an entry and return (answer, command). The command is None if it was a duplicate and had no effect."""
         self._advance(index)
         command = decode(payload)
-        seq_done, answer = self.sessions.get(command.session, (0, 0))
-        effective = command.seq > seq_done or not self.remembers_sessions
+        last_seq, answer = self.sessions.get(command.session, (0, 0))
+        effective = command.seq > last_seq or not self.remembers_sessions
         if effective:
             key = command.op.key
             self.values[key], answer = step(self.read(key), command.op)
             self.sessions[command.session] = (command.seq, answer)
-        done = blake2b(self.digest, digest_size=DIGEST_SIZE)
-        done.update(b"%d %d %r " % (index, effective, answer))
-        done.update(payload)
-        self.digest = done.digest()
+        hasher = blake2b(self.digest, digest_size=DIGEST_SIZE)
+        hasher.update(b"%d %d %r " % (index, effective, answer))
+        hasher.update(payload)
+        self.digest = hasher.digest()
         return answer, command if effective else None
 
     def skip(self, index: int) -> None:
-        """An entry of the log's own: the digest does not move."""
+        """Advance past an entry that is internal to Raft, without changing the digest."""
         self._advance(index)
 
     def read(self, key: str) -> Value:
         return self.values.get(key, initial(key))
 
     def dump(self) -> bytes:
-        """The same bytes for the same state."""
-        sessions = [[session, *done] for session, done in sorted(self.sessions.items())]
+        """Serialize the state. Equal states give equal bytes."""
+        sessions = [[session, *last_result] for session, last_result in sorted(self.sessions.items())]
         return json.dumps([self.index, self.digest.hex(), sorted(self.values.items()), sessions]).encode()
 
     @classmethod

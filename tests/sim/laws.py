@@ -5,8 +5,8 @@
     leader completeness    what was committed in an earlier term is in the log of every leader
     state-machine safety   one entry per index, the same digest everywhere after it
     durability             what is committed is on the disks of a majority of voters, synced, at that moment
-    exactly once           a command takes effect at one index
-    acknowledgements       what a client was told is what the command did
+    exactly once           a command takes effect at only one index
+    acknowledgements       the answer that a client gets is the actual result of its command
 
 Log matching is checked by induction: every (index, term) that is ever appended anywhere has one content and one term before it.
 Durability is checked against what the simulated disks would give back, not against what the nodes believe.
@@ -26,10 +26,10 @@ from tests.sim.world import Violation
 
 @dataclass(slots=True)
 class Shadow:
-    """What is on one node's disk, for good: kept beside the node, through its crashes."""
+    """The checker's record of the log on one node's disk. It is kept outside the node, so it survives crashes."""
 
     terms: dict[int, int] = field(default_factory=dict)
-    base: int = 0  # everything up to here is in the state, or was
+    base: int = 0  # entries up to this index are, or were, covered by the state
     durable: int = 0
 
     def holds(self, index: int, term: int) -> bool:
@@ -42,18 +42,18 @@ class Laws:
     entries: dict[tuple[int, int], tuple[int, int, bytes]] = field(default_factory=dict)  # term before, kind, payload
     appended_by: dict[tuple[int, int], set[str]] = field(default_factory=dict)  # with the keys of `entries`
     committed: dict[int, LogEntry] = field(default_factory=dict)
-    committed_in: list[tuple[int, int]] = field(default_factory=list)  # (index, the term that committed it), in time's order
+    committed_in: list[tuple[int, int]] = field(default_factory=list)  # (index, the term that committed it), chronological
     digests: dict[int, bytes] = field(default_factory=dict)
-    effects: dict[tuple[int, int], tuple[int, Value]] = field(default_factory=dict)  # of (session, seq): index and answer
+    effects: dict[tuple[int, int], tuple[int, Value]] = field(default_factory=dict)  # by (session, seq): index and answer
     shadows: dict[str, Shadow] = field(default_factory=dict)
-    lost: list[tuple[str, Shadow]] = field(default_factory=list)  # of disks that are no more
+    lost: list[tuple[str, Shadow]] = field(default_factory=list)  # the shadows of lost disks
 
     # -- logs ----------------------------------------------------------------------------------------------------------------
 
     def appended(self, name: str, term_before: int, entry: LogEntry) -> None:
         content = (term_before, entry.kind, entry.payload)
-        known = self.entries.setdefault((entry.index, entry.term), content)
-        if known != content:
+        recorded = self.entries.setdefault((entry.index, entry.term), content)
+        if recorded != content:
             raise Violation(f"log matching: {name} has another entry {entry.index} of term {entry.term} than others had")
         self.appended_by.setdefault((entry.index, entry.term), set()).add(name)
         self.shadows[name].terms[entry.index] = entry.term
@@ -68,19 +68,19 @@ class Laws:
 
     def truncated(self, name: str, index: int) -> None:
         shadow = self.shadows[name]
-        for gone in [i for i in shadow.terms if i > index]:
-            del shadow.terms[gone]
+        for dropped_index in [i for i in shadow.terms if i > index]:
+            del shadow.terms[dropped_index]
         shadow.durable = min(shadow.durable, index)
 
     def synced(self, name: str, index: int) -> None:
         self.shadows[name].durable = index
 
     def reopened(self, name: str, base: int, last: int, terms: dict[int, int]) -> None:
-        """A node has read its disk."""
+        """Record the log that a node has read from its disk at startup."""
         self.shadows[name] = Shadow(terms, base, last)
 
     def replaced(self, name: str, index: int, durable: int) -> None:
-        """The log continues after a state image of `index`, or contained it."""
+        """Record that a node has installed a state image at `index`, which its log may already have contained."""
         shadow = self.shadows[name]
         shadow.base, shadow.durable = max(shadow.base, index), durable
 
@@ -89,7 +89,7 @@ class Laws:
         shadow.terms = {index: term for index, term in shadow.terms.items() if index <= shadow.durable}
 
     def new_disk(self, name: str) -> None:
-        """What was on the old one counted while it was there."""
+        """Record that a node has an empty disk. The old shadow is kept, because its entries have counted toward majorities."""
         if name in self.shadows:
             self.lost.append((name, self.shadows[name]))
         self.shadows[name] = Shadow()
@@ -99,32 +99,32 @@ class Laws:
     def leads(self, name: str, term: int, raft_log: RaftLog) -> None:
         if self.leaders.setdefault(term, name) != name:
             raise Violation(f"election safety: {self.leaders[term]} and {name} lead in term {term}")
-        must = max((index for index, committed_in in self.committed_in if committed_in < term), default=0)
-        if must <= raft_log.base_index:
+        required_index = max((index for index, committed_in in self.committed_in if committed_in < term), default=0)
+        if required_index <= raft_log.base_index:
             return
-        if must > raft_log.last_index or raft_log.term_at(must) != self.committed[must].term:
+        if required_index > raft_log.last_index or raft_log.term_at(required_index) != self.committed[required_index].term:
             raise Violation(
-                f"leader completeness: {name} leads in term {term} without entry {must} of term {self.committed[must].term}, "
-                "which was committed before"
+                f"leader completeness: {name} leads in term {term} without entry {required_index} "
+                f"of term {self.committed[required_index].term}, which was committed before"
             )
 
     # -- commits and states --------------------------------------------------------------------------------------------------
 
     def commits(self, name: str, term: int, in_force: Sequence[Membership], entry: LogEntry) -> None:
-        """`in_force`: the memberships by one of which it must be committed."""
-        known = self.committed.get(entry.index)
-        if known is not None:
-            if known != entry:
+        """Record a commit. The entry must be durable on a majority of at least one of the memberships `in_force`."""
+        recorded = self.committed.get(entry.index)
+        if recorded is not None:
+            if recorded != entry:
                 raise Violation(
                     f"state-machine safety: {name} has entry {entry.index} of term {entry.term} committed, others that of "
-                    f"term {known.term}"
+                    f"term {recorded.term}"
                 )
             return
         if not any(self._is_safe(entry, membership) for membership in in_force):
-            everybody = sorted({voter for membership in in_force for voter in membership.voters})
+            voters = sorted({voter for membership in in_force for voter in membership.voters})
             raise Violation(
-                f"durability: {name} commits entry {entry.index} of term {entry.term}, which of {everybody} only "
-                f"{[voter for voter in everybody if self._has(voter, entry)]} have on their disks"
+                f"durability: {name} commits entry {entry.index} of term {entry.term}, which of {voters} only "
+                f"{[voter for voter in voters if self._has(voter, entry)]} have on their disks"
             )
         self.committed[entry.index] = entry
         self.committed_in.append((entry.index, term))
@@ -141,16 +141,16 @@ class Laws:
         if self.digests.setdefault(index, digest) != digest:
             raise Violation(f"state-machine safety: {name} has another state after entry {index} than others")
         if effect is not None and answer is not None:
-            done = self.effects.setdefault((effect.session, effect.seq), (index, answer))
-            if done != (index, answer):
+            outcome = self.effects.setdefault((effect.session, effect.seq), (index, answer))
+            if outcome != (index, answer):
                 raise Violation(
-                    f"exactly once: command {effect.seq} of session {effect.session} took effect at {done[0]} and at {index}"
+                    f"exactly once: command {effect.seq} of session {effect.session} took effect at {outcome[0]} and at {index}"
                 )
 
     def acknowledged(self, command: Command, answer: Value) -> None:
-        done = self.effects.get((command.session, command.seq))
-        if done is None or done[1] != answer:
+        outcome = self.effects.get((command.session, command.seq))
+        if outcome is None or outcome[1] != answer:
             raise Violation(
                 f"acknowledgements: command {command.seq} of session {command.session} was answered with {answer!r}, what it "
-                f"did is {done}"
+                f"did is {outcome}"
             )

@@ -1,11 +1,13 @@
-"""The simulated network between nodes: one connection per pair, with all its faults.
+"""The simulated network between nodes, with one unreliable connection per pair.
 
-A connection is FIFO and delivers each message at most once, as TCP does. It is made when both ends run, can hear each other,
-and each takes the other for a member (the handshake of the real transport); it breaks by chance, with one of its processes, or
-when nothing has come through for `KEEPALIVE_S`, and then what was under way is lost. A partition loses messages in one
-direction or both and says so to nobody. Beside that, a message may be doubled and arrive again at any time later, even over the
-next connection: no answer may be believed just because it comes. But a message of a lost disk never counts as its successor's,
-because the handshake ties a connection to one incarnation.
+A connection is FIFO and delivers each message at most once, as TCP does. It is established when both ends are running, can
+reach each other, and accept each other as members (the handshake of the real transport). It breaks at random, when one of its
+processes dies, or after `KEEPALIVE_S` without traffic, and the messages in flight are then lost. A partition silently drops
+messages in one or both directions.
+
+In addition, a duplicate of a message may arrive at any later time, even over the next connection, so nodes must recognize stale
+replies. But a message from a node whose disk was lost is never attributed to its replacement, because the handshake ties a
+connection to one incarnation.
 """
 
 from __future__ import annotations
@@ -25,14 +27,14 @@ RECONNECT_S = (0.02, 0.4)
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """What chance does to messages. Seconds and probabilities."""
+    """The random delays and failures of messages. Fields that end in `_s` are seconds, the others probabilities per message."""
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
-    slow: float = 0.0  # of a message that takes up to `slow_s`, and holds up all behind it
+    slow: float = 0.0  # the message takes up to `slow_s` longer, and delays all later messages
     slow_s: float = 0.4
-    refuse: float = 0.0  # `send` gives False: its queue is full
+    refuse: float = 0.0  # `send` returns False, as if its queue were full
     doubled: float = 0.0
-    breaks: float = 0.0  # of the connection, per message
+    breaks: float = 0.0  # the connection breaks
 
 
 CALM = Weather()
@@ -43,7 +45,7 @@ class Connection:
     ends: dict[str, Process]
     made_at: float
     up: bool = True
-    last_words: str = ""  # of a dead process: what it had sent still arrives
+    dead_sender: str = ""  # the name of a process that has died; the messages that it had sent still arrive
     clear_at: dict[str, float] = field(default_factory=dict)  # by sender: when its last message arrives
     last_contact_at: dict[str, float] = field(default_factory=dict)  # by receiver
 
@@ -53,21 +55,20 @@ class Network:
     world: World
     weather: Weather = CALM
     cut: set[tuple[str, str]] = field(default_factory=set)  # (sender, receiver)
-    watch: Callable[[str, str, Message], bool] = field(default=lambda *_: True)  # of every message sent; False loses it
+    watch: Callable[[str, str, Message], bool] = field(default=lambda *_: True)  # sees every message; False drops it
     running: dict[str, Process] = field(default_factory=dict)
     _connections: dict[tuple[str, str], Connection] = field(default_factory=dict)
-    _unaware: list[tuple[Process, str, Connection]] = field(
-        default_factory=list
-    )  # ends that do not know yet that theirs is broken
+    #: The ends of broken connections that have not noticed the break yet.
+    _unaware: list[tuple[Process, str, Connection]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._rng = self.world.rng("network")
-        self.world.after(0.0, self._look_after_connections)
+        self.world.after(0.0, self._maintain_connections)
 
     # -- faults --------------------------------------------------------------------------------------------------------------
 
     def partition(self, *groups: str | list[str]) -> None:
-        """Only nodes of one group hear each other; none: everybody everybody."""
+        """Drop all messages between different groups. Without arguments, this heals the network."""
         sides = [frozenset(group) for group in groups]
         self.cut = {(a, b) for side in sides for other in sides if side != other for a in side for b in other}
 
@@ -78,13 +79,15 @@ class Network:
         self.cut.clear()
 
     def break_connection(self, a: str, b: str, *, within_s: float = 0.002, dead: str = "") -> None:
-        """Both ends notice, each within this time, or when they are connected anew. What was under way is lost, but for that
-        of a process that has just died: its kernel still sends it."""
+        """Break the connection between `a` and `b`. Each end notices within `within_s`, or when it reconnects.
+
+        Messages in flight are lost, except those from the process `dead`, which has just died: its kernel still sends them.
+        """
         connection = self._connections.pop(_pair(a, b), None)
         if connection is None:
             return
         connection.up = False
-        connection.last_words = dead
+        connection.dead_sender = dead
         self.world.trace(f"net: {a} and {b} are disconnected")
         wait = max(connection.clear_at.get(dead, 0.0) - self.world.now, 0.0)
         for end, other in ((a, b), (b, a)):
@@ -100,7 +103,9 @@ class Network:
         self.running[process.name] = process
 
     def down(self, process: Process, *, silently: bool) -> None:
-        """The process is gone: the kernel closes its connections, or a dead machine leaves that to keepalive."""
+        """Break the connections of a dead process. If its machine died too (`silently`), peers notice only through
+        keepalive.
+        """
         if self.running.get(process.name) is process:
             del self.running[process.name]
         for a, b in [pair for pair, connection in self._connections.items() if process in connection.ends.values()]:
@@ -130,14 +135,18 @@ class Network:
         return True
 
     def is_clear(self, a: str, b: str) -> bool:
-        """They are connected, and hear each other."""
+        """Return whether `a` and `b` are connected and neither direction is cut."""
         return _pair(a, b) in self._connections and not {(a, b), (b, a)} & self.cut
 
     # -- events --------------------------------------------------------------------------------------------------------------
 
     def _arrive(self, connection: Connection, sender: Process, name: str, message: Message) -> None:
         receiver = connection.ends[name]
-        if not (connection.up or connection.last_words == sender.name) or not receiver.alive or (sender.name, name) in self.cut:
+        if (
+            not (connection.up or connection.dead_sender == sender.name)
+            or not receiver.alive
+            or (sender.name, name) in self.cut
+        ):
             return
         connection.last_contact_at[name] = self.world.now
         receiver.on_message(sender.name, message)
@@ -149,9 +158,9 @@ class Network:
             receiver.on_message(sender.name, message)
 
     def _notice(self, process: Process, other: str) -> None:
-        for unaware in [each for each in self._unaware if each[:2] == (process, other)]:
+        for unaware in [end for end in self._unaware if end[:2] == (process, other)]:
             self._unaware.remove(unaware)
-            unaware[2].last_words = ""
+            unaware[2].dead_sender = ""
             if process.alive:
                 process.on_disconnected(other)
 
@@ -159,33 +168,33 @@ class Network:
         if self._connections.get(_pair(a, b)) is connection:
             self.break_connection(a, b)
 
-    def _look_after_connections(self) -> None:
-        """What keepalive and redialling do."""
+    def _maintain_connections(self) -> None:
+        """Simulate keepalive and reconnection for every pair of running nodes."""
         now = self.world.now
         for a, b in combinations(sorted(self.running), 2):
-            one, other = self.running[a], self.running[b]
+            first, second = self.running[a], self.running[b]
             connection = self._connections.get((a, b))
-            deaf = (a, b) in self.cut or (b, a) in self.cut
+            is_cut = (a, b) in self.cut or (b, a) in self.cut
             if connection is None:
-                if not deaf and not one.paused and not other.paused and self._rng.random() < 0.5:
-                    self._connect(one, other)
-            elif not one.still_admits(other) or not other.still_admits(one):
+                if not is_cut and not first.paused and not second.paused and self._rng.random() < 0.5:
+                    self._connect(first, second)
+            elif not first.still_admits(second) or not second.still_admits(first):
                 self.break_connection(a, b)
-            elif not deaf and not one.paused and not other.paused:
+            elif not is_cut and not first.paused and not second.paused:
                 connection.made_at = now  # pings come through
             elif now - connection.made_at > KEEPALIVE_S:
                 self.break_connection(a, b)
-        self.world.after(self._rng.uniform(*RECONNECT_S), self._look_after_connections)
+        self.world.after(self._rng.uniform(*RECONNECT_S), self._maintain_connections)
 
-    def _connect(self, one: Process, other: Process) -> None:
+    def _connect(self, first: Process, second: Process) -> None:
         try:
-            if not one.admits(other) or not other.admits(one):
+            if not first.admits(second) or not second.admits(first):
                 return
         except PowerLoss:
-            return  # of the one whose disk was told of the other; its next step meets it too
-        self.world.trace(f"net: {one.name} and {other.name} are connected")
-        self._connections[_pair(one.name, other.name)] = Connection({one.name: one, other.name: other}, self.world.now)
-        for end, name in ((one, other.name), (other, one.name)):
+            return  # a node lost power while it recorded its peer; its next step gets the same error
+        self.world.trace(f"net: {first.name} and {second.name} are connected")
+        self._connections[_pair(first.name, second.name)] = Connection({first.name: first, second.name: second}, self.world.now)
+        for end, name in ((first, second.name), (second, first.name)):
             self._notice(end, name)
             end.on_connected(name)
 

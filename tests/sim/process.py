@@ -1,10 +1,10 @@
-"""One life of a simulated node, with the real RaftNode and the real RaftLog in it.
+"""The process of a simulated node, from start to crash. It runs the real RaftNode and the real RaftLog.
 
-Around the node it does what raft/cluster/ does, in simulated events instead of threads: inputs wait in an inbox and are
-followed by one flush; committed entries are applied some time later; state images are made and installed in the background; the
-log is trimmed to what the state holds durably. An event that meets a PowerLoss of the disk is the end of the process.
+It drives the node as raft/cluster/ does, but with simulated events instead of threads. Inputs wait in an inbox, and each batch
+is followed by one flush. Committed entries are applied after a delay, state images are created and installed in the background,
+and the log is trimmed up to the durable state. A PowerLoss from the disk kills the process.
 
-Implements NodeEvents and ImagePort towards the node.
+`Process` implements NodeEvents and ImagePort for the node.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.record import DATA
-from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, memory_of
+from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, reported_disk
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_wire import Hello
 from tests.kit.servers.faulty_disk import InlineHousekeeper, PowerLoss
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
 TICK_MAX_S = 0.5  # a timer never sleeps longer, whatever the clock says
 NEVER = float("inf")
-_IMAGE_HEAD = struct.Struct("<QI")  # of a state image's membership: index, length
+_IMAGE_HEAD = struct.Struct("<QI")  # the index and the encoded length of a state image's membership
 
 
 class Process:
     def __init__(self, seat: Seat) -> None:
-        """Raises what RaftLog.open raises, and PowerLoss."""
+        """Load the state and open the log from the seat's disk. Raises PowerLoss, and the errors of RaftLog.open."""
         self.seat = seat
         self.setting = setting = seat.setting
         self.world = world = setting.world
@@ -90,12 +90,12 @@ class Process:
         self._wake()
 
     def die(self, *, silently: bool) -> None:
-        """`silently`: the machine is gone too, so nobody closes its connections."""
+        """Stop the process. With `silently`, the machine dies too, so its connections are not closed."""
         self.alive = False
         self.setting.network.down(self, silently=silently)
 
     def pause(self, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT later."""
+        """Suspend the process for `seconds`, as with SIGSTOP and SIGCONT."""
         self.paused = True
         self.world.trace(f"{self.name}: stopped for {seconds:.3f} s")
         self.world.after(seconds, self.resume)
@@ -109,7 +109,7 @@ class Process:
     # -- the node's thread ---------------------------------------------------------------------------------------------------
 
     def post(self, job: Callable[[], None]) -> None:
-        """An input for the node, to be followed by a flush."""
+        """Queue an input for the node. The next step runs it and then flushes."""
         self._inbox.append(job)
         self._wake()
 
@@ -138,7 +138,7 @@ class Process:
             self._exit()
 
     def _exit(self) -> None:
-        """Fail-stop: started again, as by systemd, unless that is no use."""
+        """Exit after a fatal error. The process is restarted, as by systemd, unless the error is permanent."""
         error = self.failure
         self.world.trace(f"{self.name}: fails: {error}")
         if not isinstance(error, Stopped) and not self.seat.damaged:
@@ -163,7 +163,7 @@ class Process:
     # -- the network ----------------------------------------------------------------------------------------------------------
 
     def admits(self, other: Process) -> bool:
-        """The handshake, by the real rules."""
+        """Return whether this node accepts a connection from `other`, by the rules of the real handshake."""
         raft_log = other.raft_log
         hello = Hello(
             CLUSTER_ID,
@@ -182,7 +182,7 @@ class Process:
             self.world.trace(f"{self.name}: refuses {other.name}: {refusal.reason}")
             other.seat.refusal = refusal.reason
             return False
-        self.book.met(other.name, memory_of(hello))
+        self.book.met(other.name, reported_disk(hello))
         return True
 
     def still_admits(self, other: Process) -> bool:
@@ -202,10 +202,10 @@ class Process:
         self.world.trace(f"{self.name} > {name} {_brief(message)}{'' if sent else ' (not sent)'}")
         return sent
 
-    # -- questions -----------------------------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------------------------
 
     def ask(self, attempt: Attempt) -> None:
-        """A command or a read of a client."""
+        """Submit a client's command or read to the node."""
         command = attempt.command
         if command is None:
             self.post(lambda: self.node.read(attempt))
@@ -254,8 +254,8 @@ class Process:
     def halted(self, error: ReplicationError) -> None:
         self.failure = error
 
-    def _answer(self, token: object, what: Any) -> None:
-        cast("Attempt", token).answer(what)
+    def _answer(self, token: object, answer: Any) -> None:
+        cast("Attempt", token).answer(answer)
 
     # -- the state machine ---------------------------------------------------------------------------------------------------
 
@@ -268,7 +268,7 @@ class Process:
             self.world.after(0.05, self._apply)
             return
         batch, self._to_apply = self._to_apply, []
-        done: list[tuple[int, bytes]] = []
+        digests: list[tuple[int, bytes]] = []
         for entry, attempt in batch:
             answer, effect = None, None
             if entry.kind == DATA:
@@ -276,14 +276,14 @@ class Process:
             else:
                 self.machine.skip(entry.index)
             self.laws.applies(self.name, entry.index, self.machine.digest, effect, answer)
-            done.append((entry.index, self.machine.digest))
+            digests.append((entry.index, self.machine.digest))
             if attempt is not None and answer is not None:
                 attempt.answer(answer)
-        self.post(lambda: self._tell_applied(done))
+        self.post(lambda: self._report_applied(digests))
         self._serve_readers()
 
-    def _tell_applied(self, done: list[tuple[int, bytes]]) -> None:
-        for index, digest in done:
+    def _report_applied(self, digests: list[tuple[int, bytes]]) -> None:
+        for index, digest in digests:
             self.node.applied(index, digest)
 
     def _serve_readers(self) -> None:
@@ -306,7 +306,7 @@ class Process:
             self._plan_checkpoint()
 
     def checkpoint_now(self) -> None:
-        """Write the state, sync it a little later, and let the log go that it replaces."""
+        """Write the state, sync it a little later, and then trim the log entries that it covers."""
         dump, index = self.machine.dump(), self.machine.index
         self.seat.stored = (self.seat.stored[0], dump)
 
@@ -331,7 +331,7 @@ class Process:
         self._capturing = False
         index = self.machine.index
         if not self.raft_log.base_index <= index <= self.raft_log.last_index or not index:
-            return  # nothing yet, or the state is being replaced
+            return  # nothing has been applied yet, or the state is being replaced
         membership = self.raft_log.membership_at(index)
         encoded = members.encode(membership)
         data = _IMAGE_HEAD.pack(membership.index, len(encoded)) + encoded + self.machine.dump()
@@ -352,19 +352,19 @@ class Process:
     def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
         if self.seat.disk.full:
             raise OSError(28, "no space left on device")
-        at = self.receive(image)
-        if offset != at:
-            return at
+        received_bytes = self.receive(image)
+        if offset != received_bytes:
+            return received_bytes
         assert self.seat.incoming is not None
         self.seat.incoming = (image, self.seat.incoming[1] + data)
-        return at + len(data)
+        return received_bytes + len(data)
 
     def install(self, image: ImageMeta) -> None:
         self.world.trace(f"{self.name}: installs a state image of {image.index}")
         self.world.after(self.rng.random() * self.setting.tuning.background_s, lambda: self.post(lambda: self._prepare(image)))
 
     def _prepare(self, image: ImageMeta) -> None:
-        """Checked, and announced to the log; then the state is replaced, away from the node's thread."""
+        """Verify a received state image, prepare the log for its reset, and schedule the replacement of the state."""
         assert self.seat.incoming is not None
         data = self.seat.incoming[1]
         if _checksum(data) != image.checksum:

@@ -1,4 +1,4 @@
-"""One random run from one seed, and what to print when it fails."""
+"""Runs the simulation for one seed, and formats the report of a failure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Outcome:
     trace: list[str] = field(default_factory=list)
 
     def report(self) -> str:
-        """Everything that is needed to look into a failure."""
+        """Return the failure, the fault schedule, and the command that reproduces the run."""
         schedule = "\n".join(f"  {fault}" for fault in self.faults)
         return (
             f"seed {self.seed}: {self.failure}\nafter {self.simulated_s:.3f} simulated seconds; faults:\n{schedule}\n"
@@ -34,7 +34,11 @@ class Outcome:
 
 
 def run_seed(seed: int, *, verbose: bool = False, only: Sequence[str] = (), **classes: Any) -> Outcome:
-    """`only`: faults of these kinds. `classes`: node_class, machine_class, raft_log_class, for broken nodes."""
+    """Simulate a random cluster with random faults, both determined by `seed`.
+
+    `only` restricts the kinds of faults. `classes` may set node_class, machine_class or raft_log_class to a deliberately broken
+    class.
+    """
     world = World(seed, verbose)
     rng = world.rng("plan")
     outcome = Outcome(seed)

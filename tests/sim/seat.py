@@ -1,7 +1,7 @@
-"""A simulated machine: a name, a disk, a store for the state, and the process that runs there now and then.
+"""A simulated machine: a name, a disk, a store for the state, and the node's process, if it is running.
 
-What is here survives crashes; process.py is one life of the node. The disk is the simulator's; the store stands for LMDB: what
-a power loss leaves of it is some state that was written since the last one that was synced, or that one.
+A `Seat` survives crashes, while a `Process` (process.py) does not. The store models LMDB: after a power loss it has either the
+last synced state or one that was written later.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ class Seat:
     name: str
     generation: int = 0  # how many disks this seat has had
     disk: SimDisk = field(default_factory=SimDisk)
-    stored: tuple[bytes, bytes] = (b"", b"")  # dumps of the state: what is synced, what is written
+    stored: tuple[bytes, bytes] = (b"", b"")  # dumps of the last synced state and the last written state
     image: tuple[ImageMeta, bytes] | None = None
     incoming: tuple[ImageMeta, bytes] | None = None
     clock_offset: float = 0.0
     process: Process | None = None
-    damaged: str = ""  # what was done to this disk, so that it may be refused
+    damaged: str = ""  # describes injected damage; only a damaged disk may be refused
     refusal: str = ""  # why it was refused at the last start
-    unplugged: bool = False  # do not start by itself
-    fresh: bool = True  # never a member that was removed
+    unplugged: bool = False  # makes `start` do nothing
+    fresh: bool = True  # False once the node has been removed from the cluster
 
     def __post_init__(self) -> None:
         self.rng = self.setting.world.rng(f"seat {self.name}")
@@ -52,14 +52,14 @@ class Seat:
     # -- disks ---------------------------------------------------------------------------------------------------------------
 
     def prepare(self, membership: Membership) -> None:
-        """An empty directory becomes one of the first nodes of a cluster, or, without members, one that is to join."""
+        """Initialize the empty disk for a founding member or, if `membership` is empty, for a node that will join."""
         join_cluster(self.disk, DIRECTORY, CLUSTER_ID, lambda: uuid.UUID(self.incarnation))
         if membership.members:
             BaseFile(self.disk, DIRECTORY, Reserve(self.disk, DIRECTORY)).save(LogBase(membership))
         self.setting.laws.new_disk(self.name)
 
     def replace_disk(self) -> None:
-        """An empty disk, prepared to join: another node, in the old one's place."""
+        """Swap in an empty disk that is ready to join. The node keeps its name, but is a new incarnation."""
         assert self.process is None
         self.generation += 1
         self.disk, self.stored, self.image, self.incoming, self.damaged = SimDisk(), (b"", b""), None, None, ""
@@ -67,7 +67,7 @@ class Seat:
         self.setting.world.trace(f"{self.name}: has a new disk")
 
     def retire(self) -> None:
-        """It was removed from the cluster and does not come back."""
+        """Mark the node as removed from the cluster, so that it never starts again."""
         self.refusal = "it was removed"
         self.unplugged = True
 
@@ -97,21 +97,21 @@ class Seat:
             self.process = process
             process.begin()
 
-    def crash(self, how: str) -> None:
-        """`how`: "kill" (the machine goes on) or "power". Nothing starts again by itself."""
+    def crash(self, cause: str) -> None:
+        """Crash the process without restarting it. `cause` is "kill", which the machine survives, or "power"."""
         if self.process is None:
             return
-        self.setting.world.trace(f"{self.name}: {how}")
-        self.process.die(silently=how == "power")
+        self.setting.world.trace(f"{self.name}: {cause}")
+        self.process.die(silently=cause == "power")
         self.process = None
-        self._come_up_after(how)
+        self._come_up_after(cause)
 
     def restart_after(self, seconds: float) -> None:
         self.setting.world.after(seconds, self.start)
 
-    def _come_up_after(self, how: str) -> None:
+    def _come_up_after(self, cause: str) -> None:
         durable, cached = self.stored
-        if how == "power":
+        if cause == "power":
             self.disk = self.disk.after_power_loss(self.rng)
             cached = durable = self.rng.choice((durable, cached))
         else:

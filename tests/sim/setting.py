@@ -1,4 +1,4 @@
-"""Shared by all nodes of a run: the world, the laws, and small limits that make rare events frequent."""
+"""The environment of all nodes in a run: the world, the invariant checks, and small limits that make rare events frequent."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ class Tuning:
     raft_log: RaftLogOptions = field(default_factory=_small_raft_log)
     flow: Flow = field(default_factory=_small_flow)
     timing: Timing = field(default_factory=Timing)
-    apply_s: float = 0.003  # until a committed entry is applied, at most
-    checkpoint_s: float = 0.8  # between two durable states
-    background_s: float = 0.05  # to make or to install a state image, at most
+    apply_s: float = 0.003  # the longest delay before a committed entry is applied
+    checkpoint_s: float = 0.8  # the mean interval between checkpoints
+    background_s: float = 0.05  # the longest time for a step of creating or installing a state image
 
 
 @dataclass
@@ -71,7 +71,7 @@ Change = Callable[["Membership"], "Membership"]
 
 
 class Attempt:
-    """One question to one node: answered once, or never if the process dies first. The token that the node gets."""
+    """One request to one node, which gets it as its token. It is answered once, or never if the process dies first."""
 
     __slots__ = ("answered", "command", "op", "reply")
 
@@ -81,8 +81,8 @@ class Attempt:
         self.command = command
         self.answered = False
 
-    def answer(self, what: Answer) -> None:
+    def answer(self, answer: Answer) -> None:
         if self.answered:
-            raise Violation(f"one question is answered twice: {self.command or self.op}, now with {what!r}")
+            raise Violation(f"one question is answered twice: {self.command or self.op}, now with {answer!r}")
         self.answered = True
-        self.reply(what)
+        self.reply(answer)

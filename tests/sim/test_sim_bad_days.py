@@ -24,7 +24,7 @@ SCENARIOS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize(("scenario", "fault"), [(name, fault) for name, faults in SCENARIOS.items() for fault in faults])
-def test_a_bad_day_needs_no_human(scenario: str, fault: str) -> None:
+def test_the_cluster_handles_degraded_nodes_without_an_operator(scenario: str, fault: str) -> None:
     command = [sys.executable, "-m", "tests.sim.coherence.bad_days", scenario, fault]
     run = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=900, check=False)
     assert run.returncode == 0, run.stderr

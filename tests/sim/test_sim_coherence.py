@@ -1,4 +1,4 @@
-"""Runs tests/sim/coherence. It replaces the clocks for good, so it needs a process of its own."""
+"""Runs tests/sim/coherence in a subprocess, because it replaces the clocks permanently."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def test_acls_quotas_and_files_survive_a_killed_mount_and_long_outages() -> None
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=600)
-def test_no_promise_is_broken(budget: Budget) -> None:
+def test_random_runs_violate_no_coherence_guarantee(budget: Budget) -> None:
     for seed in budget.seeds():
         require_pass(f"--seed={seed}")
 
 
 @pytest.mark.full
-def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_coherence_simulation_is_deterministic_for_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     reports = set()
     for hash_seed in ("1", "2"):
         monkeypatch.setenv("PYTHONHASHSEED", hash_seed)
@@ -52,7 +52,8 @@ def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(reports) == 1
 
 
-#: For each defect, the faults that it needs, and the failure. Drifting clocks only make the run longer.
+#: For each defect: the faults that expose it, and a pattern of the expected failure. "drift_clocks" only serves to make the run
+#: longer.
 FINDINGS = {
     "answers-from-old-state": (["delay"], "no mount shows an old state|the current ACL"),
     "reads-without-lease": ([], "no mount shows an old state"),
@@ -94,7 +95,7 @@ def test_a_mistyped_defect_does_not_count_as_found() -> None:
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_a_look_that_misses_its_directory_is_a_violation() -> None:
+async def test_a_read_that_misses_a_created_directory_is_a_violation() -> None:
     programs = Programs(MagicMock(world=MagicMock(now=0.0)))
     author = MagicMock(number=0, call=AsyncMock(return_value=None))
     reader = MagicMock(number=1, call=AsyncMock(side_effect=OSError(errno.ENOENT, "")))

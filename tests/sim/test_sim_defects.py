@@ -1,6 +1,7 @@
-"""The simulator finds defects: nodes that are broken on purpose, each in one way, are caught in a few seeds or by a scenario.
+"""The simulator detects defects: each deliberately broken node (a mutant) is caught within a few seeds or by a scenario.
 
-Each mutant is one of the mistakes that the hazards are about. If one goes by, the laws or the faults have lost their teeth.
+Each mutant makes one known mistake of Raft implementations. If one survives, the invariant checks or the faults have become too
+weak.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def quiet() -> Iterator[None]:
 
 
 class NeverSyncs(RaftLog):
-    """Says that everything is durable, and writes nothing."""
+    """Reports every entry as durable, but writes nothing."""
 
     @property
     def durable_index(self) -> int:
@@ -47,7 +48,7 @@ class NeverSyncs(RaftLog):
 
 
 class ForgetsVotes(RaftLog):
-    """Keeps term and vote in memory."""
+    """Keeps its term and vote only in memory."""
 
     def save_vote(self, term: int, voted_for: str) -> None:
         self._hard_state.state = HardState(term, voted_for)
@@ -70,7 +71,7 @@ class VotesForAnyLog(RaftNode):
 
 
 class CommitsByCounting(RaftNode):
-    """Entries of older terms too (figure 8)."""
+    """Also commits entries of earlier terms by counting replicas (figure 8 of the Raft paper)."""
 
     def _advance_commit(self) -> None:
         matches = sorted(
@@ -93,11 +94,11 @@ class CountsOldAnswers(RaftNode):
 
 
 class CutsWhatMatches(RaftNode):
-    def _take(self, message: Append) -> int | None:
+    def _append_from_leader(self, message: Append) -> int | None:
         raft_log, prev = self.raft_log, message.prev_index
         if message.entries and raft_log.base_index <= prev < raft_log.last_index:
             raft_log.truncate_after(prev)
-        return super()._take(message)
+        return super()._append_from_leader(message)
 
 
 class CommitsOnImagePieces(RaftNode):
@@ -136,7 +137,7 @@ MUTANTS: dict[str, tuple[dict[str, Any], Sequence[str]]] = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
-def test_random_runs_catch(name: str) -> None:
+def test_random_runs_catch_each_mutant(name: str) -> None:
     classes, only = MUTANTS[name]
     for seed in range(SEEDS):
         outcome = run_seed(seed, only=only, **classes)
@@ -146,12 +147,12 @@ def test_random_runs_catch(name: str) -> None:
     pytest.fail(f"a node that {name} went through {SEEDS} seeds")
 
 
-def test_a_scenario_catches_commits_by_counting() -> None:
+def test_a_scenario_catches_committing_old_terms_by_counting_replicas() -> None:
     with pytest.raises(Violation, match=r"leader completeness|state-machine safety|stops although"):
         figure_8(started(5, node_class=CommitsByCounting))
 
 
-def test_a_scenario_catches_answers_of_old_terms() -> None:
+def test_a_scenario_catches_counting_append_replies_from_old_terms() -> None:
     cluster = started(3, node_class=CountsOldAnswers)
     n1 = cluster.process("n1")
     late: list[AppendReply] = []
@@ -185,27 +186,27 @@ def test_a_scenario_catches_answers_of_old_terms() -> None:
         cluster.world.run_until(cluster.world.now + 0.1)
 
 
-def test_a_scenario_catches_commits_on_image_pieces() -> None:
+def test_a_scenario_catches_advancing_the_commit_index_on_image_pieces() -> None:
     with pytest.raises(Violation, match=r"durability|state-machine safety"):
         ghosts(started(node_class=CommitsOnImagePieces))
 
 
-def test_a_scenario_catches_changes_that_do_not_wait() -> None:
-    """n1 and n2, cut off, throw out the three others one by one, and are a majority of what is left."""
+def test_a_scenario_catches_overlapping_membership_changes() -> None:
+    """The partitioned n1 and n2 remove the other three nodes one by one, and so become a majority of the remaining members."""
     cluster = started(5, node_class=ChangesWithoutWaiting)
     cluster.network.partition(["n1", "n2"], ["n3", "n4", "n5"])
     for name in ("n3", "n4", "n5"):
-        cluster.admin.change(lambda now, name=name: members.remove(now, name), force=True)  # type: ignore[misc]
+        cluster.admin.change(lambda membership, name=name: members.remove(membership, name), force=True)  # type: ignore[misc]
     with pytest.raises(Violation, match="leader completeness"):
         cluster.elect("n3", 30)
 
 
-def test_a_scenario_passes_when_nothing_is_broken() -> None:
-    """The same steps with the real node: what the mutants are caught for is what they do."""
+def test_the_real_node_passes_the_scenario_of_overlapping_membership_changes() -> None:
+    """The control for the previous test: it shows that the mutant causes the violation, and not the scenario."""
     cluster = started(5)
     cluster.network.partition(["n1", "n2"], ["n3", "n4", "n5"])
     for name in ("n3", "n4", "n5"):
-        cluster.admin.change(lambda now, name=name: members.remove(now, name), force=True)  # type: ignore[misc]
+        cluster.admin.change(lambda membership, name=name: members.remove(membership, name), force=True)  # type: ignore[misc]
     cluster.elect("n3", 30)
     cluster.call(Op("add", "n1", "1"))
     cluster.heal_and_settle()

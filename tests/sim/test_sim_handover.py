@@ -1,4 +1,4 @@
-"""The rule by which a leader hands over, with made-up evidence. test_sim_bad_days.py has the servers measure it."""
+"""The rule by which a leader hands over, tested with synthetic latencies. In test_sim_bad_days.py, servers measure them."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def test_a_leader_hands_over_only_to_a_clearly_fitter_node(wait: Wait, waits_s: 
     assert cluster.wait_for_leader().name == leader
 
 
-def test_a_sick_leader_whose_transfer_fails_steps_down() -> None:
+def test_a_slow_leader_steps_down_if_its_transfer_fails() -> None:
     cluster = started()
     cluster.network.watch = lambda sender, receiver, message: not isinstance(message, TimeoutNow)
     assert elections_with(cluster, Wait.SYNC, (0.4, 0, 0)) == 1
     assert cluster.wait_for_leader().name != "n1"
 
 
-def test_a_sick_node_is_elected_if_no_other_runs() -> None:
+def test_a_slow_node_is_elected_if_there_is_no_other_candidate() -> None:
     cluster = started()
     assert elections_with(cluster, Wait.SYNC, (0, 0.4, 0)) == 0
     cluster.process("n3").node.abstains = True
@@ -56,7 +56,7 @@ def test_a_sick_node_is_elected_if_no_other_runs() -> None:
 
 
 @pytest.mark.parametrize(("sync_s", "elections"), [(0.4, 0), (0.001, 1)])
-def test_a_restarted_node_must_first_show_that_it_is_fitter(sync_s: float, elections: int) -> None:
+def test_a_leader_hands_over_to_a_restarted_node_only_after_it_proves_fitter(sync_s: float, elections: int) -> None:
     cluster = started()
     assert elections_with(cluster, Wait.SYNC, (0.4, 0.4, 0.4)) == 0
     cluster["n2"].crash("kill")

@@ -1,7 +1,7 @@
-"""The schedules in which pysyncobj as shipped loses or invents acknowledgements, run on our node: it does neither.
+"""Our Raft node survives the schedules in which unmodified pysyncobj loses or invents acknowledgments.
 
-The laws (laws.py) are checked in every one of them beside what the test asserts; `heal_and_settle` ends most: a write succeeds,
-all members agree, and what clients saw has an explanation. docs/internals/raft.md lists the numbers.
+Every test also checks the invariants in laws.py. Most end with `heal_and_settle`, which requires that a write succeeds, that
+all members agree, and that the clients' history is linearizable. docs/internals/raft.md lists the hazards by number.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def test_e1_a_second_change_waits_for_the_first() -> None:
-    """And learners count for nothing, so that a minority that adds nodes stays a minority."""
+def test_e1_a_membership_change_is_refused_while_another_is_uncommitted() -> None:
+    """Learners do not count toward a quorum either, so a minority that adds nodes stays a minority."""
     cluster = started(3, spares=3)
     n1 = cluster.process("n1")
     cluster.network.partition(["n1", "n4", "n5", "n6"], ["n2", "n3"])
     for name in ("n4", "n5", "n6"):
-        cluster.admin.change(lambda now, name=name: members.add(now, cluster[name].member), force=True)  # type: ignore[misc]
+        cluster.admin.change(lambda membership, name=name: members.add(membership, cluster[name].member), force=True)  # type: ignore[misc]
     answers = cluster.ask("n1", ADD)
     cluster.world.run_until(cluster.world.now + 6)
     assert len(n1.raft_log.membership.members) <= 4
     assert not [answer for answer in answers if not isinstance(answer, ReplicationError)]
-    assert sum(isinstance(done, Refused) for done in cluster.admin.done) == 2
+    assert sum(isinstance(outcome, Refused) for outcome in cluster.admin.done) == 2
     assert cluster.call(Op("add", "n1", "1")).answer == 1, "the majority goes on"
     cluster.heal_and_settle()
     assert set(cluster.members().voters) == {"n1", "n2", "n3"}
@@ -81,13 +81,13 @@ def test_e2_an_acknowledgement_of_another_term_is_not_counted() -> None:
     cluster.heal_and_settle()
 
 
-def test_e3_an_old_append_cuts_nothing() -> None:
+def test_e3_a_replayed_append_does_not_truncate_the_log() -> None:
     cluster = started()
-    seen: list[Append] = []
+    appends: list[Append] = []
 
     def watch(sender: str, receiver: str, message: Message) -> bool:
         if (sender, receiver) == ("n1", "n2") and isinstance(message, Append) and message.entries:
-            seen.append(message)
+            appends.append(message)
         return True
 
     cluster.network.watch = watch
@@ -95,7 +95,7 @@ def test_e3_an_old_append_cuts_nothing() -> None:
     calls = [cluster.call(ADD) for _ in range(6)]
     n2 = cluster.process("n2")
     last = n2.raft_log.last_index
-    for message in seen:
+    for message in appends:
         n2.on_message("n1", message)
     cluster.world.run_until(cluster.world.now + 0.1)
     assert n2.raft_log.last_index == last
@@ -124,7 +124,7 @@ def test_e3_a_pipelining_leader_sends_nothing_twice() -> None:
     cluster.heal_and_settle()
 
 
-def test_e4_a_clean_restart_of_all_loses_nothing() -> None:
+def test_e4_restarting_all_nodes_loses_no_write() -> None:
     cluster = started()
     write_until_trimmed(cluster, 5)
     before = cluster.call(READ).answer
@@ -135,8 +135,8 @@ def test_e4_a_clean_restart_of_all_loses_nothing() -> None:
     cluster.heal_and_settle()
 
 
-@pytest.mark.parametrize("how", ["power", "kill"])
-def test_e5_e6_a_crash_at_any_step_of_checkpoint_and_trim(how: str) -> None:
+@pytest.mark.parametrize("crash_kind", ["power", "kill"])
+def test_e5_e6_a_crash_during_checkpoint_and_trim_loses_no_write(crash_kind: str) -> None:
     for step in range(1, 14):
         cluster = started(seed=step)
         client = cluster.add_client()
@@ -148,19 +148,19 @@ def test_e5_e6_a_crash_at_any_step_of_checkpoint_and_trim(how: str) -> None:
         for _ in range(4):
             cluster.call(Op("append", "list1", "y" * 40), client)
         cluster.world.run_until(cluster.world.now + 0.2)
-        n2.seat.crash(how)
+        n2.seat.crash(crash_kind)
         cluster["n1"].crash("kill")
         cluster.world.run_until(cluster.world.now + 0.5)
         cluster["n1"].unplugged = True
         cluster["n2"].start()
-        calls = cluster.call(Op("read", "list1"))
-        assert isinstance(calls.answer, tuple)
-        assert len(calls.answer) == 34
+        read = cluster.call(Op("read", "list1"))
+        assert isinstance(read.answer, tuple)
+        assert len(read.answer) == 34
         cluster["n1"].unplugged = False
         cluster.heal_and_settle()
 
 
-def test_e7_a_flipped_bit_in_the_log_keeps_the_node_down_until_it_is_added_anew() -> None:
+def test_e7_a_flipped_bit_in_the_log_keeps_the_node_down_until_it_rejoins() -> None:
     cluster = started()
     client = cluster.add_client()
     for _ in range(20):
@@ -174,33 +174,33 @@ def test_e7_a_flipped_bit_in_the_log_keeps_the_node_down_until_it_is_added_anew(
     seat.start()
     assert seat.process is None
     assert "damaged" in seat.refusal
-    take_in_anew(cluster, "n2")
+    rejoin_with_new_disk(cluster, "n2")
     assert cluster.call(READ).answer == before
     cluster.heal_and_settle()
 
 
-def take_in_anew(cluster: Cluster, name: str) -> None:
-    """What an operator does with a node that lost its disk."""
+def rejoin_with_new_disk(cluster: Cluster, name: str) -> None:
+    """Replace the node's disk, then remove, add and promote the node, as an operator would."""
     seat = cluster[name]
     seat.replace_disk()
     seat.start()
     world = cluster.world
 
-    def step(change: object, done: object) -> None:
+    def step(change: object, is_done: object) -> None:
         for _ in range(60):
-            if done():  # type: ignore[operator]
+            if is_done():  # type: ignore[operator]
                 return
             cluster.admin.change(change)  # type: ignore[arg-type]
             world.run_until(world.now + 0.3)
         raise AssertionError(f"{name} is not taken in: {cluster.admin.done[-3:]}")
 
-    step(lambda now: members.remove(now, name), lambda: name not in cluster.members())
-    step(lambda now: members.add(now, seat.member), lambda: name in cluster.members())
-    step(lambda now: members.promote(now, name), lambda: name in cluster.members().voters)
+    step(lambda membership: members.remove(membership, name), lambda: name not in cluster.members())
+    step(lambda membership: members.add(membership, seat.member), lambda: name in cluster.members())
+    step(lambda membership: members.promote(membership, name), lambda: name in cluster.members().voters)
 
 
 @pytest.mark.parametrize("damage", ["emptied", "gone", "older"])
-def test_e8_a_vote_that_cannot_be_read_is_not_cast_again(damage: str) -> None:
+def test_e8_a_node_that_lost_its_vote_refuses_to_start(damage: str) -> None:
     cluster = started()
     seat = cluster["n3"]
     old = bytes(seat.disk.names[f"{DIRECTORY}/hard_state"].cached)
@@ -217,11 +217,11 @@ def test_e8_a_vote_that_cannot_be_read_is_not_cast_again(damage: str) -> None:
     seat.start()
     assert seat.process is None
     assert "vote" in seat.refusal
-    take_in_anew(cluster, "n3")
+    rejoin_with_new_disk(cluster, "n3")
     cluster.heal_and_settle()
 
 
-def test_e9_a_leader_commits_nothing_without_a_majority_whatever_it_remembers() -> None:
+def test_e9_a_restarted_leader_commits_nothing_without_a_majority() -> None:
     cluster = started()
     for _ in range(5):
         cluster.call(ADD)
@@ -239,10 +239,10 @@ def test_e9_a_leader_commits_nothing_without_a_majority_whatever_it_remembers() 
     cluster.heal_and_settle()
 
 
-def test_e10_an_emptied_disk_is_refused_until_it_is_added_anew() -> None:
+def test_e10_a_node_with_an_emptied_disk_is_refused_until_it_rejoins() -> None:
     cluster = started()
     cluster.network.partition(["n1", "n2"], ["n3"])
-    precious = cluster.call(ADD).answer
+    acknowledged_value = cluster.call(ADD).answer
     cluster["n2"].crash("power")
     cluster["n2"].replace_disk()
     cluster["n2"].start()
@@ -252,9 +252,9 @@ def test_e10_an_emptied_disk_is_refused_until_it_is_added_anew() -> None:
     assert cluster.leader() is None, "n3 and an empty n2 are no majority"
     assert cluster["n2"].refusal == "other-disk"
     cluster["n1"].start()
-    assert cluster.call(READ).answer == precious
+    assert cluster.call(READ).answer == acknowledged_value
     cluster["n2"].crash("kill")
-    take_in_anew(cluster, "n2")
+    rejoin_with_new_disk(cluster, "n2")
     cluster.heal_and_settle()
 
 
@@ -272,14 +272,14 @@ def test_e10_an_old_image_of_a_disk_is_refused() -> None:
     cluster.world.run_until(cluster.world.now + 3)
     assert seat.refusal == "old-disk"
     seat.crash("kill")
-    take_in_anew(cluster, "n2")
+    rejoin_with_new_disk(cluster, "n2")
     cluster.heal_and_settle()
 
 
-def test_e13_every_question_has_one_answer_and_every_command_one_effect() -> None:
-    """A leader is cut off between taking a write and answering it; the client asks elsewhere, under the same number."""
+def test_e13_a_write_retried_at_a_new_leader_takes_effect_once() -> None:
+    """The leader is isolated after accepting a write but before answering it. The client retries with the same seq."""
     cluster = started()
-    cluster.network.watch = lambda sender, receiver, message: receiver != "n1"  # however fast the followers are
+    cluster.network.watch = lambda sender, receiver, message: receiver != "n1"  # n1 gets no acknowledgment, however fast
     answers = cluster.ask("n1", ADD, 77, 1)
     cluster.world.run_until(cluster.world.now + 0.05)
     cluster.network.isolate("n1")
@@ -287,15 +287,15 @@ def test_e13_every_question_has_one_answer_and_every_command_one_effect() -> Non
     assert len(answers) == 1
     assert isinstance(answers[0], OutcomeUnknown)
     cluster.network.watch = lambda *_: True
-    again = cluster.ask(cluster.wait_for_leader().name, ADD, 77, 1)
+    retry_answers = cluster.ask(cluster.wait_for_leader().name, ADD, 77, 1)
     cluster.world.run_until(cluster.world.now + 1)
-    assert again == [2]
+    assert retry_answers == [2]
     assert cluster.call(READ).answer == 2
     cluster.heal_and_settle()
 
 
-def lagging(cluster: Cluster, name: str = "n3") -> None:
-    """This node is off, and the others' logs begin after its end."""
+def make_lag(cluster: Cluster, name: str = "n3") -> None:
+    """Stop the node, and write until the leader has trimmed its log past the node's last entry."""
     end = cluster.process(name).raft_log.last_index
     cluster[name].crash("kill")
     write_until_trimmed(cluster, end)
@@ -303,13 +303,13 @@ def lagging(cluster: Cluster, name: str = "n3") -> None:
 
 def test_e14_a_damaged_image_is_fetched_again_and_never_acknowledged() -> None:
     cluster = started()
-    lagging(cluster)
-    spoilt = 0
+    make_lag(cluster)
+    corrupted = 0
 
     def watch(sender: str, receiver: str, message: Message) -> bool:
-        nonlocal spoilt
-        if isinstance(message, ImagePiece) and message.data and not spoilt:
-            spoilt += 1
+        nonlocal corrupted
+        if isinstance(message, ImagePiece) and message.data and not corrupted:
+            corrupted += 1
             data = bytes([message.data[0] ^ 1]) + message.data[1:]
             cluster.process(receiver).on_message(
                 sender, ImagePiece(message.term, message.index, message.index_term, message.offset, data)
@@ -320,21 +320,21 @@ def test_e14_a_damaged_image_is_fetched_again_and_never_acknowledged() -> None:
     cluster.network.watch = watch
     cluster["n3"].start()
     cluster.world.run_until(cluster.world.now + 5)
-    assert spoilt == 1
+    assert corrupted == 1
     assert any("n3: the state image is damaged" in line for line in cluster.world.lines)
     cluster.heal_and_settle()
     assert cluster.process("n3").raft_log.base_index > 5
 
 
-@pytest.mark.parametrize("how", ["power", "kill"])
-def test_a_crash_at_any_step_of_an_installation(how: str) -> None:
-    """The old state with the old log, or the new one with the new: the node starts, and catches up."""
+@pytest.mark.parametrize("crash_kind", ["power", "kill"])
+def test_a_node_recovers_from_a_crash_at_any_step_of_installing_an_image(crash_kind: str) -> None:
+    """A crash leaves either the old state and log or the new state and log, so the node can start and catch up."""
     for step in range(1, 60, 3):
         cluster = started(seed=step)
-        lagging(cluster)
+        make_lag(cluster)
         seat = cluster["n3"]
         seat.start()
-        if how == "power":
+        if crash_kind == "power":
             seat.disk.plan(step, Fault.POWER)
             cluster.world.run_until(cluster.world.now + 3)
         else:
@@ -349,10 +349,10 @@ def test_a_crash_at_any_step_of_an_installation(how: str) -> None:
         cluster.heal_and_settle()
 
 
-def test_a_full_disk_when_an_image_was_installed() -> None:
-    """Seed 118: the state was the state image's, the log could not follow, and the node went on as if it had."""
+def test_a_node_applies_nothing_while_a_full_disk_blocks_its_log_reset() -> None:
+    """Regression (seed 118): after installing a state image, a node could not reset its log, but continued as if it had."""
     cluster = started()
-    lagging(cluster)
+    make_lag(cluster)
     seat = cluster["n3"]
     seat.start()
     before = cluster.process("n3").machine
@@ -360,7 +360,7 @@ def test_a_full_disk_when_an_image_was_installed() -> None:
     n3 = cluster.process("n3")
     seat.disk.full = True
     for path in [path for path in seat.disk.names if path.endswith((".spare", "/reserve"))]:
-        del seat.disk.names[path]  # nothing was set aside either
+        del seat.disk.names[path]  # leave no reserved space either
     n3.raft_log._wal._pool._spare = None
     cluster.world.run_until(cluster.world.now + 2)
     assert n3.alive
@@ -373,8 +373,8 @@ def test_a_full_disk_when_an_image_was_installed() -> None:
     assert n3.alive
 
 
-def test_e16_a_full_disk_of_the_leader_never_lies_about_the_outcome() -> None:
-    """Refused means that the entry is nowhere. What was sent before the disk refused it may still come about."""
+def test_e16_a_leader_with_a_full_disk_never_reports_a_wrong_outcome() -> None:
+    """Refused means that no node has the entry. An entry that was sent before the local write failed may still commit."""
     for step in range(12):
         cluster = started(seed=step)
         n1 = cluster.process("n1")
@@ -388,7 +388,7 @@ def test_e16_a_full_disk_of_the_leader_never_lies_about_the_outcome() -> None:
         cluster.world.run_until(cluster.world.now + 5)
         listed = cluster.call(Op("read", "list0")).answer
         assert isinstance(listed, tuple)
-        for seq, (answer,) in ((seq, got) for seq, got in answers if got):
+        for seq, (answer,) in ((seq, replies) for seq, replies in answers if replies):
             if isinstance(answer, Refused | NotLeader):
                 assert str(seq) not in listed
             elif isinstance(answer, int):
@@ -397,7 +397,7 @@ def test_e16_a_full_disk_of_the_leader_never_lies_about_the_outcome() -> None:
         cluster.heal_and_settle()
 
 
-def test_e18_a_leader_that_is_cut_off_says_so_soon() -> None:
+def test_e18_an_isolated_leader_steps_down_and_fails_requests_within_3_seconds() -> None:
     cluster = started()
     n1 = cluster.process("n1")
     cluster.network.isolate("n1")
@@ -412,7 +412,7 @@ def test_e18_a_leader_that_is_cut_off_says_so_soon() -> None:
     cluster.heal_and_settle()
 
 
-def test_e19_a_large_command_is_a_command() -> None:
+def test_e19_a_1_mib_command_commits() -> None:
     cluster = started()
     answers = cluster.ask("n1", ADD, padding=1 << 20)
     cluster.world.run_until(cluster.world.now + 1)
@@ -420,7 +420,7 @@ def test_e19_a_large_command_is_a_command() -> None:
     cluster.heal_and_settle()
 
 
-def test_e20_a_node_that_was_away_deposes_nobody() -> None:
+def test_e20_a_node_returning_from_a_partition_does_not_depose_the_leader() -> None:
     cluster = started()
     term = cluster.process("n1").node.term
     cluster.network.isolate("n3")
@@ -433,8 +433,8 @@ def test_e20_a_node_that_was_away_deposes_nobody() -> None:
     cluster.heal_and_settle()
 
 
-def test_e20_a_node_that_hears_half_of_the_cluster_deposes_nobody() -> None:
-    """n3 hears n2, but not the leader: it asks again and again, and is told that there is one."""
+def test_e20_a_node_cut_off_only_from_the_leader_does_not_depose_it() -> None:
+    """n3 reaches n2 but not the leader. It keeps asking for votes, and n2 refuses because it has a leader."""
     cluster = started()
     term = cluster.process("n1").node.term
     cluster.network.cut = {("n1", "n3"), ("n3", "n1")}
@@ -444,7 +444,7 @@ def test_e20_a_node_that_hears_half_of_the_cluster_deposes_nobody() -> None:
     cluster.heal_and_settle()
 
 
-def test_e21_an_image_commits_nothing_that_it_does_not_hold() -> None:
+def test_e21_receiving_an_image_does_not_commit_conflicting_local_entries() -> None:
     cluster = started()
     answers = ghosts(cluster)
     cluster.heal_and_settle()
@@ -452,10 +452,10 @@ def test_e21_an_image_commits_nothing_that_it_does_not_hold() -> None:
     assert cluster.call(Op("read", "list0")).answer == ()
 
 
-def test_e22_entries_of_the_logs_own_do_not_shift_the_others() -> None:
+def test_e22_internal_entries_do_not_shift_the_indexes_of_commands() -> None:
     """No-ops and memberships have indexes too; the state machine asserts that it sees each index once."""
     cluster = started(3, spares=1)
-    cluster.admin.change(lambda now: members.add(now, cluster["n4"].member))
+    cluster.admin.change(lambda membership: members.add(membership, cluster["n4"].member))
     cluster.elect("n2", 30)
     cluster.elect("n3", 30)
     assert cluster.call(ADD).answer == 2
@@ -466,7 +466,7 @@ def test_e22_entries_of_the_logs_own_do_not_shift_the_others() -> None:
     cluster.heal_and_settle()
 
 
-def test_reads_are_not_answered_by_a_leader_of_the_past() -> None:
+def test_a_deposed_leader_does_not_serve_reads() -> None:
     cluster = started()
     cluster.network.isolate("n1")
     cluster.elect("n2", 30)
@@ -479,11 +479,11 @@ def test_reads_are_not_answered_by_a_leader_of_the_past() -> None:
     answers = cluster.ask(follower.name, READ)
     cluster.world.run_until(cluster.world.now + 1)
     assert isinstance(new, int)
-    assert answers == [new + 1]  # and that of settle
+    assert answers == [new + 1]  # `settle` has added 1
 
 
 def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
-    """Section 5.4.2: n1 writes on two nodes, n5 elsewhere; n1 leads again and spreads its old entry; n5 still may win."""
+    """Section 5.4.2 of the Raft paper: n1 is re-elected and replicates its old entry to a majority, yet n5 can still win."""
     cluster = started(5)
     figure_8(cluster)
     cluster.heal_and_settle()
@@ -492,7 +492,7 @@ def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> No
 @pytest.mark.parametrize("jump", [3600.0, -3600.0])
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_a_clock_that_jumps_an_hour_does_no_harm(name: str, jump: float) -> None:
-    """n1 leads. The others may elect another one, and go on within seconds."""
+    """n1 is the leader. The jump may cause an election, but writes must resume within seconds."""
     cluster = started()
     cluster[name].clock_offset += jump
     began = cluster.world.now
@@ -502,8 +502,8 @@ def test_a_clock_that_jumps_an_hour_does_no_harm(name: str, jump: float) -> None
     cluster.heal_and_settle()
 
 
-def test_clocks_that_are_all_set_back_an_hour_stop_nobody() -> None:
-    """Seed 10716: the leader sent no heartbeat and no state image until its clock had caught up with itself."""
+def test_the_cluster_stays_available_when_all_clocks_go_back_an_hour() -> None:
+    """Regression (seed 10716): the leader sent no heartbeat and no state image until its clock had reached its old value."""
     cluster = started()
     for seat in cluster.seats.values():
         seat.clock_offset -= 3600
@@ -516,10 +516,10 @@ def test_clocks_that_are_all_set_back_an_hour_stop_nobody() -> None:
     cluster.heal_and_settle()
 
 
-def test_reads_without_end_do_not_keep_a_follower_from_its_image() -> None:
-    """Seed 10716: an offer waited for a silence of the length of a heartbeat, and every read sent something."""
+def test_continuous_reads_do_not_starve_the_transfer_of_a_state_image() -> None:
+    """Regression (seed 10716): an image was offered only after an idle heartbeat interval, but every read sent a message."""
     cluster = started()
-    lagging(cluster)
+    make_lag(cluster)
     cluster["n3"].start()
     reader = cluster.add_client()
     for _ in range(400):
@@ -530,14 +530,14 @@ def test_reads_without_end_do_not_keep_a_follower_from_its_image() -> None:
     cluster.heal_and_settle()
 
 
-def test_a_removal_that_was_never_committed_cuts_nobody_off() -> None:
-    """n1, cut off, has logged that n3 is out; n3 is elected by n2. n1 must still let n3 in, or it never learns better.
+def test_an_uncommitted_removal_does_not_lock_out_the_removed_node() -> None:
+    """The isolated n1 logs the removal of n3, and n2 elects n3. n1 must still accept n3, or its log is never corrected.
 
-    Seed 5218: it refused the others' leader as "not-member" for ever.
+    Regression (seed 5218): n1 refused the new leader as "not-member" forever.
     """
     cluster = started()
     cluster.network.isolate("n1")
-    cluster.admin.change(lambda now: members.remove(now, "n3"), force=True)
+    cluster.admin.change(lambda membership: members.remove(membership, "n3"), force=True)
     cluster.world.run_until(cluster.world.now + 0.01)
     assert "n3" not in cluster.process("n1").raft_log.membership
     cluster.elect("n3", 30)
@@ -562,8 +562,8 @@ def test_a_transfer_hands_leadership_over_without_losing_a_write() -> None:
     cluster.heal_and_settle()
 
 
-def test_a_node_without_reason_to_stop_is_a_violation() -> None:
-    """What makes the other tests mean something: damage that nobody caused does not go by unnoticed."""
+def test_the_simulator_reports_unexpected_disk_damage_as_a_violation() -> None:
+    """The other tests rely on this: damage that was not injected on purpose must fail the run."""
     cluster = started()
     seat = cluster["n2"]
     seat.crash("kill")

@@ -1,4 +1,4 @@
-"""The linearizability checker accepts what it must and refuses what it must."""
+"""The linearizability checker accepts valid histories and rejects invalid ones."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ BAD: dict[str, list[Row]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_explained(name: str) -> None:
+def test_the_checker_accepts_linearizable_histories(name: str) -> None:
     check(calls(*GOOD[name]))
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_refused(name: str) -> None:
+def test_the_checker_rejects_non_linearizable_histories(name: str) -> None:
     with pytest.raises(NotLinearizable):
         check(calls(*BAD[name]))
 
 
 def concurrent_history(rng: random.Random, spoil: bool) -> list[Call]:
-    """Operations that took effect at one moment between call and return each; `spoil` changes one answer."""
+    """Return a random history that is linearizable by construction. With `spoil`, one answer is made wrong."""
     value: Value = initial("x")
     history: list[Call] = []
     for moment in range(1, 40):
@@ -78,20 +78,20 @@ def concurrent_history(rng: random.Random, spoil: bool) -> list[Call]:
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.1, full_s=2)
-def test_histories_that_were_made_by_an_order_have_one(budget: Budget) -> None:
+def test_the_checker_accepts_random_linearizable_histories(budget: Budget) -> None:
     for seed in budget.seeds():
         check(concurrent_history(random.Random(seed), spoil=False))
 
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.1, full_s=2)
-def test_a_spoilt_answer_is_found(budget: Budget) -> None:
+def test_the_checker_detects_one_wrong_answer_in_a_random_history(budget: Budget) -> None:
     for seed in budget.seeds():
         with pytest.raises(NotLinearizable):
             check(concurrent_history(random.Random(seed), spoil=True))
 
 
-def test_a_machine_does_a_command_once() -> None:
+def test_the_state_machine_applies_a_duplicate_command_only_once() -> None:
     machine = Machine()
     command = Command(7, 1, Op("add", "x", "5"), 3)
     assert decode(encode(command)) == command
@@ -103,12 +103,12 @@ def test_a_machine_does_a_command_once() -> None:
     assert machine.read("x") == 5
 
 
-def test_a_machine_is_its_dump() -> None:
+def test_the_state_machine_round_trips_through_dump_and_load() -> None:
     machine = Machine()
     machine.apply(1, encode(Command(1, 1, Op("append", "list0", "p"))))
     machine.apply(2, encode(Command(2, 1, Op("add", "n0", "4"))))
-    again = Machine.load(machine.dump())
-    assert again == machine
-    for each in (machine, again):
-        each.apply(3, encode(Command(1, 2, Op("append", "list0", "q"))))
-    assert again.dump() == machine.dump()
+    loaded = Machine.load(machine.dump())
+    assert loaded == machine
+    for replica in (machine, loaded):
+        replica.apply(3, encode(Command(1, 2, Op("append", "list0", "q"))))
+    assert loaded.dump() == machine.dump()

@@ -21,16 +21,16 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.budget(quick_s=2, full_s=90)
-def test_no_promise_is_broken(budget: Budget, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.CRITICAL)  # nodes warn of disks that are full, as they should
+def test_random_runs_violate_no_raft_invariant(budget: Budget, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL)  # nodes would log expected warnings about full disks
     for seed in budget.seeds(1798875429):  # a lone leader reuses an index that a full disk has dropped
         outcome = run_seed(seed)
         assert not outcome.failure, outcome.report()
 
 
 @pytest.mark.full
-def test_a_seed_is_a_run() -> None:
-    """The same events in the same order, byte for byte; also in a process that hashes strings differently."""
+def test_the_raft_simulation_is_deterministic_for_a_seed() -> None:
+    """A seed gives a byte-identical trace, even in a process that hashes strings differently."""
     for seed in (3, 4):
         outcome = run_seed(seed)
         assert outcome.trace_hash == run_seed(seed).trace_hash
@@ -46,8 +46,8 @@ def test_a_seed_is_a_run() -> None:
 
 
 @pytest.mark.full
-def test_runs_are_not_idle() -> None:
-    """Chance brings about what the simulator is for: elections, state images, refused disks, answers in between."""
+def test_random_runs_cover_elections_images_and_disk_faults() -> None:
+    """Each kind of event that the simulator should exercise occurs at least three times in 60 seeds."""
     events = ("leader in term", "installs a state image", "other-disk", "admin: changed", "(learner)", "power", "cannot start")
     missing = Counter(dict.fromkeys(events, 3))
     for seed in range(60):
@@ -68,5 +68,5 @@ def test_runs_are_not_idle() -> None:
         pytest.param(883088875773, id="an acknowledgement of a lost disk was doubled to its successor"),
     ],
 )
-def test_the_faults_stay_within_what_the_cluster_promises_to_survive(seed: int) -> None:
+def test_injected_faults_do_not_exceed_the_clusters_fault_tolerance(seed: int) -> None:
     assert not run_seed(seed).failure

@@ -1,5 +1,6 @@
-"""The real RaftLog, reporting to the laws what is written to disk. It asks the log itself, because the log may be a
-mutant.
+"""A subclass of the real RaftLog that reports its disk writes to the invariant checks.
+
+It takes the durable index directly from the WAL, because a mutant RaftLog may misreport it.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ class WatchedRaftLog(RaftLog):
         laws.reopened(name, self.base_index, self._wal.durable_index, terms)
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        before = self.last_term
+        previous_term = self.last_term
         super().append(entries)
         for entry in entries:
-            self.laws.appended(self.name, before, entry)
-            before = entry.term
+            self.laws.appended(self.name, previous_term, entry)
+            previous_term = entry.term
 
     def sync(self) -> None:
         try:

@@ -1,10 +1,8 @@
-"""Simulated time: events in one order, random numbers from one seed, and a trace of all that happens.
+"""Simulated time: an ordered event queue, seeded random numbers, and a trace.
 
-Everything in a run happens in an event, and events happen in the order of (time, when they were planned). Whoever needs chance
-takes a generator of its own by name, so that more faults in one place do not change the luck in another. The trace is what two
-runs of one seed must have in common, byte for byte.
-
-Not here: what the events do.
+Everything in a run happens in an event. Events run in the order of their times, and ties in the order of scheduling. Each
+component has its own named random generator, so extra draws in one do not affect the others. Two runs of the same seed must
+produce byte-identical traces.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ EVENTS_MAX = 2_000_000
 
 
 class Violation(AssertionError):
-    """A promise was broken."""
+    """An invariant was violated."""
 
 
 @dataclass
@@ -39,7 +37,7 @@ class World:
         return random.Random(f"{self.seed}/{name}")
 
     def after(self, seconds: float, event: Callable[[], None]) -> None:
-        """Plan an event."""
+        """Schedule `event` to run after `seconds` of simulated time."""
         self._planned += 1
         heapq.heappush(self._queue, (self.now + seconds, self._planned, event))
 
@@ -54,7 +52,7 @@ class World:
         self.now = max(self.now, time)
 
     def run_while(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.05) -> bool:
-        """Run until `condition` is False; False when it was still True after `limit_s`."""
+        """Run while `condition` holds. Return False if it still holds after `limit_s`."""
         deadline = self.now + limit_s
         while condition():
             if self.now >= deadline:

@@ -1,4 +1,4 @@
-"""A Slurm site in namespaces, as docs/guides/slurm.md finds it: a login node and two compute nodes, which share no files.
+"""A Slurm site in namespaces, as docs/guides/slurm.md expects: a login node and two compute nodes, which share no files.
 
 The login node also runs the controller, the metadata server and MinIO.
 """
@@ -23,7 +23,7 @@ HERE: Final = Path(__file__).parent
 ADDRESSES: Final = {"login": "10.0.0.1", "gpu1": "10.0.0.11", "gpu2": "10.0.0.12"}
 USERS: Final = ("alice", "bob", "carol")
 S3: Final = "http://10.0.0.1:9000"
-#: What the administrator's shell has.
+#: The environment of the administrator's shell.
 ADMIN: Final = """export KEELFS_TLS_CERT=/root/certs/admin.crt KEELFS_TLS_KEY=/root/certs/admin.key
 export KEELFS_TLS_CA=/etc/keelfs/ca.crt AWS_ACCESS_KEY_ID=minioadmin AWS_SECRET_ACCESS_KEY=minioadmin
 """
@@ -44,7 +44,7 @@ until grep -q API: /var/log/minio.log && keelfs status --check 10.0.0.1; do slee
 
 @dataclass(frozen=True)
 class Machine:
-    """`pid`: of its first process. `path`: its PATH."""
+    """A machine made of namespaces. `pid` is its init process, and `path` the value of PATH for its scripts."""
 
     pid: int
     path: str
@@ -54,7 +54,7 @@ class Machine:
         return self._start(script, user)[1]
 
     def run(self, script: str, user: str = "root") -> str:
-        """The same for a script that must succeed."""
+        """Run a script in the user's home directory, assert that it succeeds, and return its stripped output."""
         code, output = self._start(script, user)
         assert code == 0, f"{script}\nfailed with:\n{output}"
         return output.strip()
@@ -64,20 +64,20 @@ class Machine:
         become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups", "--reset-env"]
         shell = ["env", f"PATH={self.path}", "LANG=C.UTF-8", "bash", "-ec", f"umask 022; cd\n{script}"]
         with tempfile.TemporaryFile("a+") as output:  # a daemon would keep a pipe open
-            done = subprocess.run(
+            process = subprocess.run(
                 [*enter, *become, *shell], stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False
             )
             output.seek(0)
-            return done.returncode, output.read()
+            return process.returncode, output.read()
 
     def file(self, path: str) -> Path:
-        """Where the test finds one of the machine's files."""
+        """Return the path through which the test can access a file of this machine."""
         return Path(f"/proc/{self.pid}/root{path}")
 
 
 @contextlib.contextmanager
 def _cgroup() -> Iterator[str]:
-    """A cgroup in which Slurm finds all processes of a job. Empty with cgroup v2, for which Slurm needs systemd."""
+    """Yield a cgroup in which Slurm tracks the processes of jobs. Yields "" with cgroup v2, for which Slurm needs systemd."""
     if not (_FREEZER / "tasks").exists():
         yield ""
         return
@@ -105,7 +105,7 @@ def _booted(name: str, folder: Path) -> Iterator[Machine]:
 
 
 def _install(machine: Machine, address: str, munge_key: str) -> None:
-    hosts = "".join(f"{one} {name}\n" for name, one in {"localhost": "127.0.0.1", **ADDRESSES}.items())
+    hosts = "".join(f"{ip} {name}\n" for name, ip in {"localhost": "127.0.0.1", **ADDRESSES}.items())
     machine.run(f"""
         ip address add {address}/24 dev eth0; ip link set eth0 up
         echo '{hosts}' >/etc/hosts; : >/etc/fstab

@@ -24,8 +24,8 @@ pytestmark = [*(pytest.mark.examples(page=page) for page in (GUIDE, RECIPES, HAN
 
 Site = dict[str, Machine]
 
-#: The checkout may be a user's, which the mount helper refuses.
-_OWN: Final = {"https://s3.example.org": S3, "install-mount-helper": "install-mount-helper --force"}
+#: The mount helper needs --force, because it refuses a checkout that belongs to a user other than root.
+_SUBSTITUTIONS: Final = {"https://s3.example.org": S3, "install-mount-helper": "install-mount-helper --force"}
 _DATA_SET: Final = """python3 -c '
 import lmdb, os
 with lmdb.open("/shared/projects/speech/data") as data, data.begin(write=True) as samples:
@@ -57,22 +57,21 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         blocks = [block for page in (GUIDE, RECIPES) for place in shells for block in blocks_of(page, place)]
         for block in sorted(blocks, key=lambda block: (block.page != GUIDE, block.line)):
             for shell in shells[block.place]:
-                follow([block], shell, _OWN)
+                follow([block], shell, _SUBSTITUTIONS)
         login.run(_DATA_SET, "alice")
         for user in USERS:
             login.run(f"cp {HERE}/train.py .", user)
         yield machines
 
 
-def test_users_have_no_keys(site: Site) -> None:
+def test_plain_users_cannot_read_any_private_key(site: Site) -> None:
     for machine in site.values():
-        assert "/etc/keelfs/mounts.key" in (
-            keys := machine.run("find /etc/keelfs /root/certs -name '*.key' 2>&- || true").split()
-        )
+        keys = machine.run("find /etc/keelfs /root/certs -name '*.key' 2>&- || true").split()
+        assert "/etc/keelfs/mounts.key" in keys
         assert machine.run(f"for key in {' '.join(keys)}; do [ ! -r $key ] || echo $key; done", "bob") == ""
 
 
-def test_a_job_checkpoints_at_the_warning_and_resumes_on_the_other_node(site: Site) -> None:
+def test_a_job_checkpoints_before_its_time_limit_and_resumes_on_another_node(site: Site) -> None:
     login, log = site["login"], "cat ~alice/slurm-*.out"
     follow_as("alice", site, HANDOUT)
     job = login.run("squeue --name=train.sh --noheader --format=%i", "alice")
@@ -97,7 +96,7 @@ def test_a_user_at_a_quota_finds_the_cause_and_restores_a_file(site: Site) -> No
     site["login"].run("srun --nodes=2 sh -ec 'seq 9999 | cmp - paper/results.csv; grep -x first paper/draft.tex'", "bob")
 
 
-def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
+def test_a_job_mounts_with_a_token_that_is_revoked_when_the_job_ends(site: Site) -> None:
     login = site["login"]
     follow(blocks_of(RECIPES, "slurm_carol")[:1], partial(login.output, user="carol"))
     job = login.run("squeue --name=own-mount.sh --noheader --format=%i", "carol")
@@ -110,7 +109,7 @@ def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     node.run(mount.format("carol"), "carol")
     assert re.match("keelfs: .*(grant|token)", node.output(mount.format("bob"), "carol"))
 
-    node.run(f"kill -USR1 {process}; kill -TERM {process}")  # as a Slurm does that signals all processes of a job
+    node.run(f"kill -USR1 {process}; kill -TERM {process}")  # imitates a Slurm that signals all processes of a job
     login.run(f"scontrol update job={job} comment=none; scancel {job}", "carol")
     wait(login, f"scontrol show job {job}", "JobState=CANCELLED")
     checkpoint = login.file("/shared/scratch/carol/checkpoint")
@@ -120,11 +119,11 @@ def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     assert not node.file(token).exists()
     assert "scratch/carol" not in node.run("cat /proc/mounts")
 
-    again = login.run("sbatch --parsable --wait own-mount.sh", "carol")
-    assert re.search(rf"resumed \w+ {state}", login.run(f"cat slurm-{again}.out", "carol"))
+    second_job = login.run("sbatch --parsable --wait own-mount.sh", "carol")
+    assert re.search(rf"resumed \w+ {state}", login.run(f"cat slurm-{second_job}.out", "carol"))
 
 
-def test_a_token_that_cannot_be_created_or_revoked_drains_no_node(site: Site) -> None:
+def test_a_failure_to_create_or_revoke_a_token_does_not_drain_the_node(site: Site) -> None:
     node, job = site["gpu1"], "SLURM_JOB_ID=999 SLURM_JOB_COMMENT=keelfs SLURM_JOB_USER=unknown SLURM_JOB_UID=59999"
     node.run(f"{job} /etc/slurm/prolog")
     assert not node.file("/run/keelfs-jobs/999").exists()
@@ -132,18 +131,18 @@ def test_a_token_that_cannot_be_created_or_revoked_drains_no_node(site: Site) ->
     assert node.file("/run/keelfs-jobs/999.valid").exists()
 
 
-def test_users_cannot_plant_the_name_of_a_future_home(site: Site) -> None:
+def test_users_cannot_plant_a_symlink_at_a_future_home_directory(site: Site) -> None:
     for volume in ("home", "projects", "scratch"):
         assert "Permission denied" in site["login"].output(f"ln -s /etc /shared/{volume}/dave", "bob")
 
 
-def test_containers_see_the_files(site: Site) -> None:
+def test_apptainer_containers_see_the_mounted_files(site: Site) -> None:
     site["login"].run(_IMAGE)
     site["login"].run("mkdir /shared/scratch/carol/results; touch /shared/scratch/carol/results/scores.csv", "carol")
     follow(blocks_of(RECIPES, "slurm_carol")[1:], partial(site["login"].output, user="carol"))
 
 
-def test_an_nfs_client_and_a_mount_see_the_changes_of_each_other(site: Site) -> None:
+def test_an_nfs_client_and_a_mount_see_each_others_changes(site: Site) -> None:
     node, url = site["gpu1"], "'nfs://10.0.0.1/projects/speech/{}?version=4&uid=52001&gid=52000'"
     wait(node, f"nfs-ls {url.format('data')}", "data.mdb")
     node.run(f"nfs-cat {url.format('data/data.mdb')} | cmp - /shared/projects/speech/data/data.mdb")

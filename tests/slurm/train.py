@@ -1,4 +1,4 @@
-"""The training program of docs/guides/for-users.md: it saves its state at SIGUSR1 or SIGTERM, and ends when it has resumed."""
+"""The training program of docs/guides/for-users.md: it saves its state at SIGUSR1 or SIGTERM, and exits after resuming."""
 
 from __future__ import annotations
 

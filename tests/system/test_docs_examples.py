@@ -1,9 +1,11 @@
-"""The examples of README.md and docs/ work as a reader meets them: all blocks of a page that begin with ```console run in one
-shell, from its top to its end, and print what the page shows. docs/internals/testing.md says how to write one.
+"""The examples in README.md and docs/ work as written.
 
-The shell has its own namespaces, so that ports, processes and mounts do not meet those of other tests. It has the host name
-`laptop`, the directory /home/alice, and the addresses 10.0.0.1 to 10.0.0.4 for the machines of the guides. A page that names
-https://s3.example.org finds an S3 server without a bucket in its place.
+All ```console blocks of a page run in order in one shell, and must print what the page shows. docs/internals/testing.md
+explains how to write one.
+
+The shell has its own namespaces, so that its ports, processes and mounts do not collide with those of other tests. It has the
+host name `laptop`, the directory /home/alice, and the addresses 10.0.0.1 to 10.0.0.4 for the machines of the guides.
+https://s3.example.org is replaced by a local S3 server without buckets.
 """
 
 from __future__ import annotations
@@ -33,10 +35,10 @@ _POLICIES = "docs/guides/policies.md"
 _S3_PORT = 9000
 _S3 = f"http://127.0.0.1:{_S3_PORT}"
 
-#: A machine to itself. What is left running at its end is killed with it.
+#: Runs a command in its own namespaces. When it exits, all processes that it left running are killed.
 _MACHINE = ("unshare", "--net", "--uts", "--mount", "--propagation=private", "--pid", "--fork", "--kill-child", "--mount-proc")
 
-#: What a fresh machine has and ours may not have as the guides expect it.
+#: Sets up the namespaces like the fresh machine that the guides expect.
 _PREPARE = """
 # Copies of other tests' mounts: their unmounts would wait for this example.
 awk '$3 == "fuse.keelfs" { print $2 }' /proc/mounts | xargs -r umount -i --lazy --no-canonicalize --no-mtab 2>/dev/null || true
@@ -55,7 +57,7 @@ cd
 umask 022
 """
 
-#: Its own process: moto patches what it touches.
+#: Runs in a separate process, because moto patches other libraries.
 _MOTO = f"""
 import threading
 from moto.server import ThreadedMotoServer
@@ -69,9 +71,9 @@ until (: >/dev/tcp/127.0.0.1/{_S3_PORT}) 2>/dev/null; do sleep 0.1; done
 
 
 def marks_of(page: str) -> list[pytest.MarkDecorator]:
-    """`make test` follows the README, and `make test-full` all pages."""
+    """Return the marks of a page's test: `make test` runs only the README, and `make test-full` all pages."""
     marks = {"docs/": pytest.mark.full, "docs/concepts/leases.md": pytest.mark.leases}
-    return [pytest.mark.examples(page=page), *(mark for start, mark in marks.items() if page.startswith(start))]
+    return [pytest.mark.examples(page=page), *(mark for prefix, mark in marks.items() if page.startswith(prefix))]
 
 
 @pytest.mark.needs("fuse")
@@ -79,7 +81,7 @@ def marks_of(page: str) -> list[pytest.MarkDecorator]:
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console") if page != _POLICIES]
 )
-def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
+def test_the_examples_of_each_page_print_the_documented_output(page: str, tmp_path: Path) -> None:
     follow_page(page, tmp_path, zygote().run_script)
 
 
@@ -87,33 +89,33 @@ def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.examples(page=_POLICIES)
-def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
+def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Path) -> None:
     """The server, the mount and the commands share a clock, which the guide's notes advance."""
     Clock(clock := tmp_path / "clock")
     with closing(Zygote("jepsen.clock", str(clock), "tests.kit.real.short_minutes")) as shifted:
         functions = shlex.join(["source", str(Path(__file__).with_name("policies_guide.sh")), str(ROOT), str(clock), _S3])
         follow_page(_POLICIES, tmp_path, shifted.run_script, f"{functions}\n")
-    seen = {path.name: path.read_text() for path in (tmp_path / "home/alice/seen").iterdir()}
-    assert re.search(r"delayed +by up to 30 days", seen["wrong-clock-pass"])
-    assert seen["wrong-clock"].split() == ["input.csv", "notes.txt", "output.tmp"]
-    assert seen["scratch"].split() == ["input.csv", "solver.c"]
-    assert sorted(name.split("-")[-1] for name in seen["trash"].split()) == ["notes.txt", "output.tmp"]
-    assert seen["runs"].split() == [
+    outputs = {path.name: path.read_text() for path in (tmp_path / "home/alice/seen").iterdir()}
+    assert re.search(r"delayed +by up to 30 days", outputs["wrong-clock-pass"])
+    assert outputs["wrong-clock"].split() == ["input.csv", "notes.txt", "output.tmp"]
+    assert outputs["scratch"].split() == ["input.csv", "solver.c"]
+    assert sorted(name.split("-")[-1] for name in outputs["trash"].split()) == ["notes.txt", "output.tmp"]
+    assert outputs["runs"].split() == [
         *("speech/ckpt-3", "speech/ckpt-4", "speech/ckpt-5", "speech/train.log"),
         *("vision/ckpt-2/shard", "vision/ckpt-3/shard", "vision/ckpt-4/shard"),
     ]
-    objects = ElementTree.fromstring(seen["bucket"]).iterfind("{*}Contents")
-    classes = {one.findtext("{*}Key"): one.findtext("{*}StorageClass") for one in objects}
+    objects = ElementTree.fromstring(outputs["bucket"]).iterfind("{*}Contents")
+    classes = {element.findtext("{*}Key"): element.findtext("{*}StorageClass") for element in objects}
     cold = {key: name for key, name in classes.items() if name != "STANDARD"}
     assert len(cold) == 2
-    assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", seen["finished"]), "GLACIER_IR")
+    assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", outputs["finished"]), "GLACIER_IR")
 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 def test_a_reader_can_run_three_nodes_and_mount_from_fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One machine plays all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
+    """One machine acts as all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
     monkeypatch.delenv(REFRESH, raising=False)
     stand_ins = Path(__file__).with_name("hosts_guides.sh")
     source = shlex.join(["source", str(stand_ins), str(Path(sys.executable).with_name("keelfs"))])

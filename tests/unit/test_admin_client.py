@@ -1,4 +1,4 @@
-"""Admin calls of a command among several nodes: they find the leader, wait out an election, and are not made twice by guess."""
+"""Admin calls to a cluster find the leader, wait for elections, and never repeat a change whose outcome is unknown."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.kit.waiting import wait_for
 
 
 class Feed(changelog_pb2_grpc.ChangelogServicer):
-    """Tells one thing, if it has it."""
+    """A fake changelog service that sends one message, unless the requested position is before `first`."""
 
     def __init__(self, first: int = 0, *, dies: bool = False) -> None:
         self.first = first
-        self.dies = dies  # after that one thing
+        self.dies = dies  # after sending its message
 
     def Watch(self, request: Any, context: Any) -> Iterator[changelog_pb2.Changes]:
         if request.after < self.first:
@@ -42,18 +42,18 @@ class Feed(changelog_pb2_grpc.ChangelogServicer):
 
 
 class Node(admin_pb2_grpc.AdminServicer):
-    """Leads, or names who does."""
+    """A fake node that acts as the leader, or redirects to `leader`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.leader: str | None = None  # None: this one
+        self.leader: str | None = None  # None if this node is the leader
         self.elected_after = 0  # refusals until this node leads
-        self.starting_for = 0  # refusals of what a node says about itself
+        self.starting_for = 0  # Status calls to refuse as "starting"
         self.calls = 0
         self.breaks: tuple[grpc.StatusCode, str] | None = None
         self.address = ""
-        self.keeps_from = 0  # of the changelog
-        self.dies = False  # while it tells of it
+        self.keeps_from = 0  # the start of its changelog
+        self.dies = False  # while it streams the changelog
 
     def _lead(self, context: Any) -> None:
         self.calls += 1
@@ -105,8 +105,8 @@ def serving(*nodes: Node, credentials: grpc.ServerCredentials | None = None) -> 
         server = grpc.server(ThreadPoolExecutor(2))
         admin_pb2_grpc.add_AdminServicer_to_server(node, server)
         changelog_pb2_grpc.add_ChangelogServicer_to_server(Feed(node.keeps_from, dies=node.dies), server)
-        at = "127.0.0.1:0"
-        port = server.add_insecure_port(at) if credentials is None else server.add_secure_port(at, credentials)
+        listen = "127.0.0.1:0"
+        port = server.add_insecure_port(listen) if credentials is None else server.add_secure_port(listen, credentials)
         node.address = f"127.0.0.1:{port}"
         server.start()
         servers.append(server)
@@ -119,27 +119,27 @@ def serving(*nodes: Node, credentials: grpc.ServerCredentials | None = None) -> 
 
 @contextmanager
 def client(*addresses: str, **options: Any) -> Iterator[AdminClient]:
-    made = AdminClient(addresses, 10.0, **options)
+    admin = AdminClient(addresses, 10.0, **options)
     try:
-        yield made
+        yield admin
     finally:
-        made.close()
+        admin.close()
 
 
-def create(using: AdminClient) -> str:
-    return using.create_volume("v", "{}", uid=0, gid=0, mode=0o755).name
+def create(admin: AdminClient) -> str:
+    return admin.create_volume("v", "{}", uid=0, gid=0, mode=0o755).name
 
 
 @pytest.fixture
 def closed_port() -> Iterator[str]:
-    """Nobody listens there, and nobody else can."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{held.getsockname()[1]}"
+    """An address that refuses connections, and that no other process can bind."""
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-def test_a_new_reader_passes_by_a_node_that_is_dying() -> None:
-    """It still takes connections, and ends them at once."""
+def test_watch_skips_a_node_that_is_dying() -> None:
+    """The dying node still accepts connections, but closes them immediately."""
     node = Node("a")
     with socket.create_server(("127.0.0.1", 0)) as dying, serving(node):
 
@@ -149,28 +149,28 @@ def test_a_new_reader_passes_by_a_node_that_is_dying() -> None:
                     dying.accept()[0].close()
 
         threading.Thread(target=die, daemon=True).start()
-        with client(f"127.0.0.1:{dying.getsockname()[1]}", node.address) as using:
-            assert [told.index for told in using.watch(changelog_pb2.WatchRequest())] == [7]
+        with client(f"127.0.0.1:{dying.getsockname()[1]}", node.address) as admin:
+            assert [message.index for message in admin.watch(changelog_pb2.WatchRequest())] == [7]
         dying.shutdown(socket.SHUT_RDWR)
 
 
-def test_what_one_node_no_longer_keeps_is_asked_of_the_others() -> None:
+def test_watch_tries_other_nodes_if_one_has_trimmed_the_changelog() -> None:
     short, long = Node("a"), Node("b")
     short.keeps_from, long.keeps_from = 5, 3
-    with serving(short, long), client(short.address, long.address) as using:
-        assert [told.index for told in using.watch(changelog_pb2.WatchRequest(after=4))] == [7]
+    with serving(short, long), client(short.address, long.address) as admin:
+        assert [message.index for message in admin.watch(changelog_pb2.WatchRequest(after=4))] == [7]
         with pytest.raises(ClientError, match="it begins at 5") as refused:
-            list(using.watch(changelog_pb2.WatchRequest(after=1)))
+            list(admin.watch(changelog_pb2.WatchRequest(after=1)))
         assert refused.value.errno == errno.ERANGE
 
 
-def test_a_reader_whose_node_dies_is_told_that_and_not_what_another_one_lacks() -> None:
-    """So that it goes on, and does not begin anew."""
+def test_watch_reports_a_dead_node_rather_than_another_nodes_trimmed_log() -> None:
+    """After "unavailable" a reader resumes, whereas "trimmed" would make it start over."""
     short, dying = Node("a"), Node("b")
     short.keeps_from, dying.dies = 5, True
-    with serving(short, dying), client(short.address, dying.address) as using:
+    with serving(short, dying), client(short.address, dying.address) as admin:
         with pytest.raises(ClientError) as broken:
-            list(using.watch(changelog_pb2.WatchRequest(after=1)))
+            list(admin.watch(changelog_pb2.WatchRequest(after=1)))
         assert broken.value.exit_code == ExitCode.UNAVAILABLE
 
 
@@ -181,67 +181,67 @@ def has_connection(address: str) -> bool:
     return any(row[2].endswith(port) and row[3] in ("01", "08") for row in rows)
 
 
-def test_a_change_goes_to_the_others_when_the_node_that_led_is_gone() -> None:
-    """gRPC had no connection any more, so it was not executed there."""
+def test_a_change_goes_to_another_node_when_the_leader_is_down() -> None:
+    """gRPC had already lost its connection, so the old leader cannot have executed the change."""
     first, second = Node("a"), Node("b")
     with serving(second):
         with serving(first):
-            using = AdminClient((first.address, second.address), 10.0)
-            assert create(using) == "v"
+            admin = AdminClient((first.address, second.address), 10.0)
+            assert create(admin) == "v"
             assert has_connection(first.address)
         wait_for(lambda: not has_connection(first.address), "gRPC to notice that the node is gone")
-        assert (create(using), first.calls, second.calls) == ("v", 1, 1)
-        using.close()
+        assert (create(admin), first.calls, second.calls) == ("v", 1, 1)
+        admin.close()
 
 
-def test_a_change_whose_connection_broke_is_not_made_again() -> None:
-    """Nobody knows whether it was executed, and certificates have nothing to do with it."""
+def test_a_change_whose_connection_broke_is_not_retried() -> None:
+    """The error must say that the outcome is unknown, and not blame the certificates."""
     first, second = Node("a"), Node("b")
-    with serving(first, second), client(first.address, second.address) as using:
-        assert create(using) == "v"
+    with serving(first, second), client(first.address, second.address) as admin:
+        assert create(admin) == "v"
         first.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         with pytest.raises(ClientError, match="broke, and the command may have taken effect"):
-            create(using)
+            create(admin)
         assert second.calls == 0
 
 
-def test_a_read_on_the_connection_to_a_node_that_has_restarted_is_repeated() -> None:
+def test_a_read_whose_connection_broke_is_retried() -> None:
     node = Node("a")
-    with serving(node), client(node.address) as using:
-        assert create(using) == "v"
+    with serving(node), client(node.address) as admin:
+        assert create(admin) == "v"
         node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
-        assert (using.volumes(), node.calls) == ([], 3)
+        assert (admin.volumes(), node.calls) == ([], 3)
         node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
-        assert (using.status().name, node.calls) == ("a", 5), "a call that any node answers, too"
+        assert (admin.status().name, node.calls) == ("a", 5), "a call that any node answers, too"
 
 
-def test_a_call_goes_where_the_leader_is_said_to_be() -> None:
+def test_a_call_follows_the_leader_hint() -> None:
     follower, leader = Node("a"), Node("b")
     with serving(follower, leader):
         follower.leader = leader.address
-        with client(follower.address) as using:
-            assert create(using) == "v"
-            assert create(using) == "v"
-        assert (follower.calls, leader.calls) == (1, 2)  # it stays there
+        with client(follower.address) as admin:
+            assert create(admin) == "v"
+            assert create(admin) == "v"
+        assert (follower.calls, leader.calls) == (1, 2)  # the client remembers the leader
 
 
-def test_without_a_hint_the_others_are_asked(closed_port: str) -> None:
+def test_without_a_leader_hint_the_other_nodes_are_tried(closed_port: str) -> None:
     follower, leader = Node("a"), Node("b")
     follower.leader = ""
-    with serving(follower, leader), client(closed_port, follower.address, leader.address) as using:
-        assert create(using) == "v"
+    with serving(follower, leader), client(closed_port, follower.address, leader.address) as admin:
+        assert create(admin) == "v"
 
 
-def test_an_election_is_waited_out() -> None:
+def test_a_call_waits_for_an_election() -> None:
     node = Node("a")
     node.leader, node.elected_after = "", 3
-    with serving(node), client(node.address) as using:
-        assert create(using) == "v"
+    with serving(node), client(node.address) as admin:
+        assert create(admin) == "v"
         assert node.calls == 4
 
 
 class SlowNode(Node):
-    """Works for a minute of `clock` on every other call, and then refuses it for this reason. The fifth call succeeds."""
+    """A node whose first and third calls take a minute on `clock` and then fail with `reason`. The fifth call succeeds."""
 
     def __init__(self, reason: str, clock: Mock) -> None:
         super().__init__("a")
@@ -259,47 +259,50 @@ class SlowNode(Node):
 
 @pytest.mark.parametrize("reason", ["not-leader", "moving", "", "no-quorum"])
 def test_a_long_call_still_waits_for_the_election_that_interrupts_it(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
-    """The wait counted from the start of the call, so `keelfs policy run` failed at once. Without a reason, the node died."""
+    """Regression: the wait was measured from the start of the call, so `keelfs policy run` failed immediately.
+
+    An empty `reason` stands for a node that died.
+    """
     monkeypatch.setattr(admin_client, "time", clock := Mock(monotonic=Mock(return_value=0)))
     slow, follower = SlowNode(reason, clock), Node("b")
     follower.leader = ""
-    with serving(slow, follower), client(slow.address, follower.address) as using, suppress(ClientError):
-        using.run_policies("v", b"")
+    with serving(slow, follower), client(slow.address, follower.address) as admin, suppress(ClientError):
+        admin.run_policies("v", b"")
     assert slow.calls == (1 if reason == "no-quorum" else 5), "only the minute without a quorum was spent waiting"
 
 
-def test_a_short_call_does_not_repeat_a_slow_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_call_is_not_retried_after_a_slow_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_client, "time", clock := Mock(monotonic=Mock(return_value=0)))
-    with serving(slow := SlowNode("not-leader", clock)), client(slow.address) as using, pytest.raises(ClientError):
-        using.volumes()
+    with serving(slow := SlowNode("not-leader", clock)), client(slow.address) as admin, pytest.raises(ClientError):
+        admin.volumes()
     assert slow.calls == 1
 
 
-def test_a_node_that_is_still_starting_is_waited_for() -> None:
+def test_status_waits_for_a_node_that_is_starting() -> None:
     node = Node("a")
     node.starting_for = 3
-    with serving(node), client(node.address) as using:
-        assert using.status().name == "a"
+    with serving(node), client(node.address) as admin:
+        assert admin.status().name == "a"
         assert node.calls == 4
 
 
-def test_one_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_election_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_client, "ELECTION_S", 0.3)
-    one, other = Node("a"), Node("b")
-    with serving(one, other):
-        one.leader, other.leader = other.address, one.address  # in a circle
-        with client(one.address, other.address) as using, pytest.raises(ClientError, match="does not lead") as refused:
-            create(using)
+    first, second = Node("a"), Node("b")
+    with serving(first, second):
+        first.leader, second.leader = second.address, first.address  # a redirect loop
+        with client(first.address, second.address) as admin, pytest.raises(ClientError, match="does not lead") as refused:
+            create(admin)
     assert refused.value.exit_code == 11
-    assert one.calls + other.calls < 30
+    assert first.calls + second.calls < 30
 
 
-def test_what_may_have_been_executed_is_not_asked_of_another() -> None:
+def test_a_call_that_may_have_executed_is_not_sent_to_another_node() -> None:
     broken, leader = Node("a"), Node("b")
     broken.breaks = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
-    with serving(broken, leader), client(broken.address, leader.address) as using:
+    with serving(broken, leader), client(broken.address, leader.address) as admin:
         with pytest.raises(ClientError):
-            create(using)
+            create(admin)
         assert leader.calls == 0
 
 
@@ -307,29 +310,29 @@ def test_a_refusal_keeps_its_errno() -> None:
     node = Node("a")
     with (
         serving(node),
-        client(node.address) as using,
+        client(node.address) as admin,
         pytest.raises(ClientError, match=r"7 entries behind \(EBUSY\)") as refused,
     ):
-        using.promote_member("n3")
+        admin.promote_member("n3")
     assert refused.value.errno == errno.EBUSY
 
 
-def test_status_is_of_the_first_that_answers(closed_port: str) -> None:
+def test_status_comes_from_the_first_node_that_answers(closed_port: str) -> None:
     follower, leader = Node("a"), Node("b")
-    with serving(follower, leader), client(closed_port, follower.address, leader.address) as using:
+    with serving(follower, leader), client(closed_port, follower.address, leader.address) as admin:
         follower.leader = leader.address
-        assert using.status().name == "a"
+        assert admin.status().name == "a"
 
 
-def test_nobody_is_there(closed_port: str) -> None:
-    with client(closed_port) as using, pytest.raises(ClientError, match=r"no server answers.*--data DIR.*--admin") as refused:
-        create(using)
+def test_a_call_fails_with_advice_if_no_server_answers(closed_port: str) -> None:
+    with client(closed_port) as admin, pytest.raises(ClientError, match=r"no server answers.*--data DIR.*--admin") as refused:
+        create(admin)
     assert refused.value.exit_code == 11
 
 
-def test_plain_text_stays_on_this_machine() -> None:
-    with client("192.0.2.1:7421") as using, pytest.raises(ClientError, match="--tls-ca") as refused:
-        create(using)
+def test_plaintext_connections_to_remote_hosts_are_refused() -> None:
+    with client("192.0.2.1:7421") as admin, pytest.raises(ClientError, match="--tls-ca") as refused:
+        create(admin)
     assert refused.value.exit_code == 12
 
 
@@ -343,9 +346,9 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return base
 
 
-def files(directory: Path, who: Path | None = None) -> ClientTlsFiles:
-    who = who or directory
-    return ClientTlsFiles(directory / "ca.crt", who / "c1.crt", who / "c1.key")
+def files(directory: Path, client_directory: Path | None = None) -> ClientTlsFiles:
+    client_directory = client_directory or directory
+    return ClientTlsFiles(directory / "ca.crt", client_directory / "c1.crt", client_directory / "c1.key")
 
 
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
@@ -354,38 +357,38 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
 
 
 def test_a_server_that_hangs_is_not_blamed_on_certificates(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_client, "ALIVE_MS", 500)
-    with socket.create_server(("127.0.0.1", 0)) as hangs:  # the kernel takes the connection
-        address = f"127.0.0.1:{hangs.getsockname()[1]}"
-        with client(address, tls=files(certificates / "ours")) as using, pytest.raises(ClientError) as refused:
-            using.status()
+    monkeypatch.setattr(admin_client, "KEEPALIVE_MS", 500)
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # the kernel accepts the connection
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        with client(address, tls=files(certificates / "ours")) as admin, pytest.raises(ClientError) as refused:
+            admin.status()
     assert "does not answer" in str(refused.value)
     assert refused.value.exit_code == 11
 
 
-def test_tls_and_what_can_be_wrong_with_it(certificates: Path) -> None:
+def test_tls_works_and_each_misconfiguration_is_explained(certificates: Path) -> None:
     ours, theirs = certificates / "ours", certificates / "theirs"
     node = Node("a")
     with serving(node, credentials=server_credentials(ours)):
-        with client(node.address, tls=files(ours)) as using:
-            assert create(using) == "v"
-        for tls, exit_code, why in (
+        with client(node.address, tls=files(ours)) as admin:
+            assert create(admin) == "v"
+        for tls, exit_code, pattern in (
             (files(theirs), 12, "--tls-ca"),
             (files(ours, theirs), 12, "--tls-cert"),
             (None, 11, "give it with --admin.*may expect TLS"),
         ):
-            with client(node.address, tls=tls) as using, pytest.raises(ClientError, match=why) as refused:
-                create(using)
-            assert refused.value.exit_code == exit_code, why
+            with client(node.address, tls=tls) as admin, pytest.raises(ClientError, match=pattern) as refused:
+                create(admin)
+            assert refused.value.exit_code == exit_code, pattern
     elsewhere = certificates / "elsewhere"
     with (
         serving(node, credentials=server_credentials(elsewhere)),
-        client(node.address, tls=files(elsewhere)) as using,
+        client(node.address, tls=files(elsewhere)) as admin,
         pytest.raises(ClientError, match="not made for that address") as refused,
     ):
-        create(using)
+        create(admin)
     assert refused.value.exit_code == 12
-    with serving(node), client(node.address, tls=files(ours)) as using, pytest.raises(ClientError) as refused:
-        create(using)
+    with serving(node), client(node.address, tls=files(ours)) as admin, pytest.raises(ClientError) as refused:
+        create(admin)
     assert refused.value.exit_code == 11
     assert "does not use TLS" in str(refused.value)

@@ -18,7 +18,10 @@ from keelfs.protos import changelog_pb2
 
 
 class Node:
-    """In the place of AdminClient: entries of several changes each, and streams that break after so many messages."""
+    """A fake AdminClient.
+
+    `sizes` gives the number of changes in each entry, and `breaks` the number of messages after which each stream breaks.
+    """
 
     def __init__(self, sizes: list[int], breaks: list[int], per_message: int) -> None:
         self.all = [(index, item) for index, size in enumerate(sizes, 1) for item in range(size)]
@@ -27,24 +30,24 @@ class Node:
         self.closed = False
 
     def sync_changelog(self, volume: str) -> None:
-        """Nothing is in a journal."""
+        """Do nothing, because the fake has no journals to flush."""
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        """As the service: whole records, and the position behind the last one with each message."""
+        """Yield messages as the service does: whole records, with the position after the last record."""
         if request.digest:
             assert request.digest == b"%d" % request.after
-        left = next(self.breaks, None)
-        told = False
-        records = [(index, list(items)) for index, items in itertools.groupby(self.all, lambda one: one[0])]
-        wanted = [one for one in records if one[0] > request.after]
-        for start in range(0, len(wanted), self.per_message):
-            if left == 0:
-                # What a TLS connection that breaks looks like.
-                raise ClientError("gone", exit_code=ExitCode.DENIED if told else ExitCode.UNAVAILABLE)
-            left = None if left is None else left - 1
-            part = wanted[start : start + self.per_message]
+        messages_left = next(self.breaks, None)
+        has_sent = False
+        records = [(index, list(items)) for index, items in itertools.groupby(self.all, lambda position: position[0])]
+        pending = [record for record in records if record[0] > request.after]
+        for start in range(0, len(pending), self.per_message):
+            if messages_left == 0:
+                # A TLS connection that breaks in mid-stream is reported as DENIED.
+                raise ClientError("gone", exit_code=ExitCode.DENIED if has_sent else ExitCode.UNAVAILABLE)
+            messages_left = None if messages_left is None else messages_left - 1
+            part = pending[start : start + self.per_message]
             changes = [changelog_pb2.Change(index=index, item=item) for _, items in part for index, item in items]
-            told = True
+            has_sent = True
             yield changelog_pb2.Changes(changes=changes, index=part[-1][0], digest=b"%d" % part[-1][0])
 
     def close(self) -> None:
@@ -62,32 +65,32 @@ def stream(node: Any, **options: Any) -> Changes:
     per_message=st.integers(1, 3),
     restart=st.integers(0, 20),
 )
-def test_nothing_is_missed_or_doubled(sizes: list[int], breaks: list[int], per_message: int, restart: int) -> None:
-    """Through broken streams, and through a restart of the program behind any change."""
+def test_no_change_is_missed_or_duplicated(sizes: list[int], breaks: list[int], per_message: int, restart: int) -> None:
+    """This holds across broken streams, and across a restart of the reader after any change."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(changes.time, "sleep", lambda seconds: None)
         node = Node(sizes, breaks, per_message)
-        got = []
+        positions = []
         with stream(node) as first:
             for change in itertools.islice(first, restart):
-                got.append(tuple(change.position))
+                positions.append(tuple(change.position))
                 assert first.position == change.position
-            kept = str(first.position)
+            saved_position = str(first.position)
         assert node.closed
-        got += [tuple(change.position) for change in stream(node, after=Position.parse(kept))]
-        assert got == node.all
+        positions += [tuple(change.position) for change in stream(node, after=Position.parse(saved_position))]
+        assert positions == node.all
 
 
-def test_nobody_answers_for_too_long() -> None:
-    class Nobody(Node):
+def test_a_stream_fails_if_no_node_answers_before_the_timeout() -> None:
+    class Unreachable(Node):
         def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
             raise ClientError("gone", exit_code=ExitCode.UNAVAILABLE)
 
     with pytest.raises(ClientError, match="gone"):
-        next(stream(Nobody([], [], 1), patience_s=-1))
+        next(stream(Unreachable([], [], 1), patience_s=-1))
 
 
-def test_what_is_wrong_is_not_tried_again() -> None:
+def test_a_permanent_error_is_not_retried() -> None:
     class Trimmed(Node):
         def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
             raise ClientError("begins with 7", exit_code=ExitCode.FAILURE)
@@ -97,11 +100,11 @@ def test_what_is_wrong_is_not_tried_again() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "x", "1.", ".1", "1.2.3", "-1", "1" * 30])
-def test_positions_that_are_none(text: str) -> None:
+def test_invalid_positions_are_rejected(text: str) -> None:
     with pytest.raises(ClientError, match="not a position"):
         Position.parse(text)
 
 
-def test_positions_are_written_as_they_are_read() -> None:
+def test_positions_round_trip_through_text_and_are_ordered() -> None:
     assert [str(Position.parse(text)) for text in ("4711", "4711.3")] == ["4711", "4711.3"]
     assert Position.parse("4711.3") < Position.parse("4711") < Position.parse("4712.0")

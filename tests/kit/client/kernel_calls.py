@@ -16,10 +16,10 @@ async def answer(value):
 
 
 async def refusal(call: object) -> int:
-    """The error of a call, which a function makes if it may fail at once."""
-    with pytest.raises(FsError) as refused:
+    """Return the errno of a call that must fail. Pass an awaitable, or a function if the call may fail synchronously."""
+    with pytest.raises(FsError) as raised:
         await answer(call() if callable(call) else call)
-    return refused.value.errno
+    return raised.value.errno
 
 
 async def lookup(fs: FileSystem, parent: int, name: bytes):
@@ -27,6 +27,7 @@ async def lookup(fs: FileSystem, parent: int, name: bytes):
 
 
 def at_once(value):
+    """Assert that a call was answered synchronously, and return its result."""
     assert not hasattr(value, "__await__"), "had to ask"
     return value
 
@@ -55,18 +56,18 @@ async def close(fs: FileSystem, ino: int, fh: int) -> None:
 async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, between=None) -> list:
     """Read a directory as the kernel does: the driver takes `take` entries of each answer."""
     fh = fs.listings.opendir(ino, USER).fh
-    found: list = []
+    entries: list = []
     cookie = 0
     while True:
-        items = list(await answer(fs.listings.readdir(ino, fh, cookie, plus=plus)))[:take]
-        if not items:
+        page = list(await answer(fs.listings.readdir(ino, fh, cookie, plus=plus)))[:take]
+        if not page:
             break
-        found += items
-        cookie = items[-1].cookie
+        entries += page
+        cookie = page[-1].cookie
         if between is not None:
-            await between(items)
+            await between(page)
     fs.listings.releasedir(ino, fh)
-    return found
+    return entries
 
 
 def names(items: list) -> list[bytes]:

@@ -1,7 +1,10 @@
-"""A metadata service in this process, for tests of the client: the server's state machine, tables and streams over the store in
-memory, and the client's session. There is no socket, no log and no task.
+"""An in-process metadata service for tests of the client.
 
-A request takes effect when it is sent. Its answer comes with the loop's next turn, or by `deliver` while `holding`.
+It combines the server's state machine, tables and streams with an in-memory store and the client's session. There are no
+sockets, no log and no background tasks.
+
+A request takes effect when it is sent. Its answer arrives in the next iteration of the event loop or, if `holding` is set, when
+the test calls `deliver`.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ ROOT = 2
 
 
 class _Writes(Writes):
-    """Applies each operation within `submit`, as a log entry of its own. `joins`: as part of the previous entry instead."""
+    """Applies each operation within `submit`, as its own log entry or, if `joins` is set, as part of the previous entry."""
 
     joins = False
 
@@ -65,7 +68,7 @@ class _Writes(Writes):
 
 
 class _State(Applier):
-    """Also stands in for the replicator."""
+    """An Applier that also stands in for the replicator."""
 
     confirm = None
 
@@ -86,22 +89,22 @@ def _fail(error: BaseException) -> None:
     raise error
 
 
-async def _at_once(_: Share, items: Iterable[T]) -> AsyncIterator[T]:
+async def _unpaced(_: Share, items: Iterable[T]) -> AsyncIterator[T]:
     for item in items:
         yield item
 
 
-def _outcome(work: Coroutine[Any, Any, T]) -> T:
-    """What a coroutine returns that has nothing to wait for."""
+def _run_synchronously(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
-    except StopIteration as done:
-        return done.value
+    except StopIteration as stop:
+        return stop.value
     raise AssertionError(f"{work} waits")
 
 
 class LocalMeta:
-    """MetaApi. `sent` are the requests; allocations of slice numbers are not among them, and are always granted at once."""
+    """An in-process MetaApi. `sent` records all requests except ID allocations, which are always answered immediately."""
 
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
@@ -155,8 +158,8 @@ class LocalMeta:
         beginning = self.leader.stream_handler.begin(
             pb.ClientFrame(attach=attach).SerializeToString(), RemoteCaller("", insecure=True)
         )
-        with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
-            self._live, self._stream = _outcome(beginning)
+        with mock.patch.object(Share, "paced", _unpaced):  # otherwise a stall of this process would make `begin` yield
+            self._live, self._stream = _run_synchronously(beginning)
         self._stream.lane.share.allowance = UNLIMITED._replace(turn_s=math.inf)  # no request may wait for a later turn
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self.session.id, self.session.secret = attached.session, attached.secret
@@ -190,7 +193,7 @@ class LocalMeta:
         return self.router.write_back_bytes(ino)
 
     def visible(self, ino: int) -> None:
-        """The other mount has no caches."""
+        """Do nothing, because the other mount has no caches."""
 
     def check_lease(self) -> None:
         pass
@@ -210,7 +213,7 @@ class LocalMeta:
         return self.send(request, change=True)
 
     def flush(self) -> None:
-        """Nothing waits."""
+        """Do nothing, because requests are never buffered."""
 
     def forget_all(self) -> None:
         self.events.reset.emit("lost")
@@ -239,21 +242,21 @@ class LocalMeta:
         return future
 
     def hear(self, *, told: bool = True) -> list[pb.Response]:
-        """What the service has queued: the responses, after the notifications have been passed on."""
+        """Drain the service's queue and return the responses. Notifications are delivered first, unless `told` is False."""
         self._reap()
         frames = [pb.ServerFrame.FromString(raw) for raw in self._stream.gather()]
-        for notification in [one for frame in frames for one in frame.notifications if told]:
+        for notification in [queued for frame in frames for queued in frame.notifications if told]:
             self.events.notification.emit(notification)
             if notification.HasField("recall"):
                 self.router.held.notified(notification)
-        return [one for frame in frames for one in frame.responses]
+        return [response for frame in frames for response in frame.responses]
 
     def _reap(self) -> None:
         unused = tuple([ino for ino in reads.orphans(self.store) if not self.leader.tables.open_files.held(ino)])
         if unused:
             self.writes.apply(ops.Item(0, 0, 0, ops.Reap(unused, 1 << 30)))
 
-    # what tests count
+    # Counters for tests
 
     @property
     def counts(self) -> Counter[str]:
@@ -277,17 +280,17 @@ class LocalMeta:
         """Open handles per inode."""
         return Counter(self.session.held())
 
-    # what tests do
+    # Actions for tests
 
     def deliver(self, at: int | None = None) -> None:
-        """Let held answers arrive: all, or one of them."""
+        """Deliver all held responses, or only the one at index `at`."""
         arrived = self.held if at is None else [self.held.pop(at)]
         if at is None:
             self.held = []
         self.session.take(arrived)
 
     def reset(self, reason: str) -> None:
-        """The stream is lost and replaced; EXPIRED: the session as well."""
+        """Simulate a lost stream and reconnect. If `reason` is EXPIRED, the session is lost too."""
         self.router.held.reset(connected=True)
         self._stream.end(DETACHED)  # otherwise the next session's changes would wait for this one's kernel
         self._stream.lease_ends_s = 0  # this client notices the end at once
@@ -302,7 +305,7 @@ class LocalMeta:
         self.events.reset.emit(reason)
 
     def apply(self, op: ops.Op, session: int = 0, *, told: bool = True) -> ops.Result:
-        """An operation of the service itself, or of another session. Before that, this one returns its leases."""
+        """Apply an operation of the service itself or of another session, after this client has returned its leases."""
         self.router.held.return_all()
         for response in self.held:
             response.lease.format = 0  # the mount returns such a lease at once
@@ -313,24 +316,24 @@ class LocalMeta:
         return result
 
     def foreign(self, *, told: bool = True, **op: object) -> ops.Result:
-        """Another mount's change. `told` False: the notification has not come yet."""
+        """Apply another mount's change. If `told` is False, this client does not receive the notification."""
         [(kind, message)] = op.items()
         return self.apply(wire.CHANGES[kind].decode(message), self.other, told=told)
 
     def foreign_write(self, ino: int, content: bytes, *, told: bool = True) -> None:
-        """Another mount replaces what a file holds."""
-        number = self.apply(ops.AllocateIds(SLICES, 1), self.other).first
-        piece = pb.NewSlice(slice=number, size=len(content), len=len(content), data=content)
+        """Replace a file's contents as another mount."""
+        slice_id = self.apply(ops.AllocateIds(SLICES, 1), self.other).first
+        piece = pb.NewSlice(slice=slice_id, size=len(content), len=len(content), data=content)
         self.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=0), told=told)
         self.foreign(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]), told=told)
 
     def populate(self, parent: int, names: list[bytes]) -> None:
-        """Files that were there before."""
+        """Create files without notifying the client, as if they had existed before it connected."""
         cred = ops.Cred(0, 0, skip_checks=True)
         self.writes.apply(*[ops.Item(0, 0, 0, ops.Create(parent, name, 0o644, 0, True, cred)) for name in names])
         self.hear(told=False)
 
-    # what the service knows
+    # The service's state
 
     def inode(self, ino: int) -> Inode:
         return reads.getattr(self.store, ino)
@@ -346,14 +349,16 @@ class LocalMeta:
 
     def entries(self, ino: int) -> dict[bytes, tuple[int, int]]:
         """Inode and cookie of each name."""
-        found = reads.readdir(self.store, ino, 0, 1 << 30).entries
-        return {name: (dentry.ino, cookie) for name, cookie, dentry, _ in found}
+        entries = reads.readdir(self.store, ino, 0, 1 << 30).entries
+        return {name: (dentry.ino, cookie) for name, cookie, dentry, _ in entries}
 
     def content(self, ino: int) -> bytes:
-        """What a small file holds."""
-        found = reads.read_slices(self.store, ino, 0, 1)
-        content = bytearray(found.inode.size)
-        for one in found.chunks.get(0, ()):
-            if one.inline:
-                content[one.pos : one.pos + one.length] = found.inline[one.slice][one.off : one.off + one.length]
+        """Return the contents of a file that is stored inline."""
+        layout = reads.read_slices(self.store, ino, 0, 1)
+        content = bytearray(layout.inode.size)
+        for extent in layout.chunks.get(0, ()):
+            if extent.inline:
+                content[extent.pos : extent.pos + extent.length] = layout.inline[extent.slice][
+                    extent.off : extent.off + extent.length
+                ]
         return bytes(content)

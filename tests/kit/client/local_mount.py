@@ -20,7 +20,7 @@ SUPERUSER = Caller(0, 0, 2)  # with the fixture `privileges`
 NS = 1_000_000_000
 
 
-class _AtOnce(Workers):
+class _SynchronousWorkers(Workers):
     """Makes each call in the caller's thread."""
 
     def send(self, call, *arguments):
@@ -29,8 +29,8 @@ class _AtOnce(Workers):
 
 def data_path(meta: LocalMeta, reservation: QuotaReservation | None = None) -> StoreDataPath:
     service = MetaSliceService(meta, reservation)
-    service.now_ns = time.time_ns  # no frames bring the time of the leader
-    return StoreDataPath(MemoryStore(), service, DataSettings("vol"), threads=_AtOnce("test", 0))
+    service.now_ns = time.time_ns  # no frames carry the leader's time here
+    return StoreDataPath(MemoryStore(), service, DataSettings("vol"), threads=_SynchronousWorkers("test", 0))
 
 
 def mount(
@@ -44,7 +44,7 @@ def mount(
 
 
 class Kernel:
-    """KernelCache: records what the kernel is told."""
+    """A fake KernelCache that records the invalidations that it receives."""
 
     def __init__(self) -> None:
         self.inodes: list[tuple[int, bool]] = []

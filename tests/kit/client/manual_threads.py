@@ -1,4 +1,4 @@
-"""Workers whose jobs run when the test says so, and a clock that the test lets go: jobs in any order, no waiting."""
+"""Workers and a clock that the test drives by hand, so that jobs can run in any order and nothing has to wait."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ class ManualThreads(Workers):
         self.jobs.append(partial(call, *arguments))
 
     def run(self, call: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
-        """Without the descriptor through which real threads wake the loop, so that a result takes a fixed number of turns."""
+        """Queue a call and return its future.
+
+        Unlike real threads, this does not wake the loop through a descriptor, so a result takes a fixed number of iterations.
+        """
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         def job() -> None:
@@ -41,7 +44,7 @@ class ManualThreads(Workers):
 
 
 class ManualClock:
-    """Time passes only in `sleep` (at once) and `advance`."""
+    """A clock that advances only in `advance`, and in `sleep`, which returns immediately."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -62,7 +65,7 @@ class ManualClock:
         await asyncio.sleep(0)
 
     def advance(self, by_s: float) -> None:
-        """Let time pass; timers that are due run in their order."""
+        """Advance the clock, and run the timers that become due, in order."""
         end_s = self.now_s + by_s
         while due := sorted((timer for timer in self.timers if timer.at_s <= end_s), key=lambda timer: timer.at_s):
             self.now_s = due[0].at_s
@@ -85,13 +88,13 @@ class _Timer:
 
 
 async def read(file: StoredFile, offset: int, size: int, threads: ManualThreads) -> bytes:
-    """What a file holds there; jobs are run if it has to be fetched."""
+    """Read a range of a file, running jobs if the data must be fetched."""
     parts = file.read(offset, size)
     return b"".join(parts if isinstance(parts, list | tuple) else await pump(parts, threads))
 
 
 async def pump(work: Coroutine[Any, Any, T] | asyncio.Future[T], threads: ManualThreads) -> T:
-    """Let `work` go on to its end, running jobs as they come."""
+    """Run `work` to completion, executing jobs as they are queued."""
     task = asyncio.ensure_future(work)
     idle = 0
     while not task.done():
@@ -105,5 +108,5 @@ async def pump(work: Coroutine[Any, Any, T] | asyncio.Future[T], threads: Manual
 
 
 async def contents(file: Any, offset: int = 0, size: int = 1 << 24) -> bytes:
-    found = file.read(offset, size)
-    return b"".join(found if isinstance(found, list | tuple) else await found)
+    parts = file.read(offset, size)
+    return b"".join(parts if isinstance(parts, list | tuple) else await parts)

@@ -1,7 +1,8 @@
-"""A small file system in memory that implements Operations: what the drivers are tested and measured with.
+"""A small in-memory file system that implements Operations, for tests and benchmarks of the drivers.
 
-It knows nothing of KeelFS. Names that begin with `slow` are answered by a task, `hang` waits until `unhang`, `boom` raises
-what no file system should. Run as a program it serves a mount until it is unmounted: for measuring.
+It is independent of KeelFS. Lookups of names that begin with `slow` are answered asynchronously, `hanglookup` blocks until
+`unhang`, and `boom` raises an unexpected exception. For benchmarks, run it as a program, which serves a mount until it is
+unmounted:
 
     python toy_filesystem.py MOUNTPOINT [--uvloop] [--null-io] [--ttl SECONDS] [--plus-always] [--profile FILE]
 """
@@ -22,7 +23,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.operations import OPEN_KILL_PRIV, AttrChanges, Caller, DirItem, KernelCache, LockRange, Opened, StatFs
 from keelfs.protos.attr_layout import ATTR
 
-ROOT = 77  # not the kernel's 1, so that forgotten translations show
+ROOT = 77  # differs from the kernel's root inode 1, to expose missing translations
 ZEROS = memoryview(bytes(1 << 20))
 
 
@@ -74,7 +75,7 @@ class ToyFilesystem:
     def is_cut_off(self) -> bool:
         return self.cut_off
 
-    # --- inside
+    # --- internals
 
     def node(self, ino: int) -> Node:
         try:
@@ -110,14 +111,14 @@ class ToyFilesystem:
         return node
 
     async def hang(self) -> None:
-        waiting = asyncio.get_running_loop().create_future()
-        self._hanging.append(waiting)
-        await waiting
+        future = asyncio.get_running_loop().create_future()
+        self._hanging.append(future)
+        await future
 
     def unhang(self) -> None:
-        for waiting in self._hanging:
-            if not waiting.done():
-                waiting.set_result(None)
+        for future in self._hanging:
+            if not future.done():
+                future.set_result(None)
         self._hanging.clear()
 
     @property
@@ -128,14 +129,14 @@ class ToyFilesystem:
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
         if name[:4] in (b"slow", b"hang", b"boom"):
-            return self._lookup_oddly(parent, name)
+            return self._lookup_special(parent, name)
         directory = self.node(parent)
         if name == b"..":
             return self.attr(self.node(directory.parent))
         ino = directory.entries.get(name)
         return None if ino is None else self.attr(self.nodes[ino])
 
-    async def _lookup_oddly(self, parent: int, name: bytes) -> Attr | None:
+    async def _lookup_special(self, parent: int, name: bytes) -> Attr | None:
         if name.startswith(b"boom"):
             raise RuntimeError("boom")
         if name.startswith(b"hanglookup"):
@@ -159,7 +160,7 @@ class ToyFilesystem:
         return self._now((self.attr(node), Opened(node.ino, direct_io=self.direct_io)))  # type: ignore[no-any-return]
 
     def _now(self, value: Any) -> Any:
-        """As FileSystem answers from its own memory: at once, although the contract would allow an awaitable."""
+        """Return a result synchronously, as FileSystem does from its memory, although the contract allows an awaitable."""
         return value
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
@@ -354,7 +355,7 @@ class ToyFilesystem:
             self.truncate(node, max(node.size, offset + length))
         self.touch(node)
 
-    # --- locks: one owner a file and kind
+    # --- locks: one owner per file and kind
 
     async def getlk(self, ino: int, fh: int, lock: LockRange) -> LockRange:
         holder = self.held_locks.get((ino, lock.kind))
@@ -363,11 +364,11 @@ class ToyFilesystem:
     async def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
         self.calls.append(("setlk", lock.kind, lock.type, lock.first, lock.last, wait, bool(lock.pid)))
         holder = self.held_locks.get((ino, lock.kind))
-        mine = holder is None or holder.owner == lock.owner
+        is_available = holder is None or holder.owner == lock.owner
         if lock.type == 2:
-            if mine:
+            if is_available:
                 self.held_locks.pop((ino, lock.kind), None)
-        elif mine:
+        elif is_available:
             self.held_locks[ino, lock.kind] = lock
         elif not wait:
             raise FsError(errno.EAGAIN)
@@ -413,24 +414,24 @@ def main() -> None:
     from keelfs.fuseclient.kernel.mount import mount
     from keelfs.fuseclient.kernel.negotiation import DriverOptions
 
-    arguments = argparse.ArgumentParser()
-    arguments.add_argument("mountpoint")
-    arguments.add_argument("--uvloop", action="store_true")
-    arguments.add_argument("--null-io", action="store_true")
-    arguments.add_argument("--direct-io", action="store_true")
-    arguments.add_argument("--keep-cache", action="store_true")
-    arguments.add_argument("--ttl", type=float, default=1.0)
-    arguments.add_argument("--plus-always", action="store_true")
-    arguments.add_argument("--profile")
-    chosen = arguments.parse_args()
-    toy = ToyFilesystem(ttl_s=chosen.ttl, null_io=chosen.null_io)
-    toy.direct_io = chosen.direct_io
-    toy.keep_cache = chosen.keep_cache
-    toy.calls = _Nothing()
-    mounted = mount(chosen.mountpoint)
+    parser = argparse.ArgumentParser()
+    parser.add_argument("mountpoint")
+    parser.add_argument("--uvloop", action="store_true")
+    parser.add_argument("--null-io", action="store_true")
+    parser.add_argument("--direct-io", action="store_true")
+    parser.add_argument("--keep-cache", action="store_true")
+    parser.add_argument("--ttl", type=float, default=1.0)
+    parser.add_argument("--plus-always", action="store_true")
+    parser.add_argument("--profile")
+    options = parser.parse_args()
+    toy = ToyFilesystem(ttl_s=options.ttl, null_io=options.null_io)
+    toy.direct_io = options.direct_io
+    toy.keep_cache = options.keep_cache
+    toy.calls = _DiscardingList()
+    mounted = mount(options.mountpoint)
 
     async def serve() -> None:
-        driver = KernelDriver(mounted.fd, toy, DriverOptions(adaptive_readdirplus=not chosen.plus_always))
+        driver = KernelDriver(mounted.fd, toy, DriverOptions(adaptive_readdirplus=not options.plus_always))
         serving = asyncio.ensure_future(driver.serve())
         await driver.ready.wait()
         mounted.set_read_ahead()
@@ -438,22 +439,22 @@ def main() -> None:
         print(json.dumps({**driver.stats(), "cpu_s": round(time.process_time(), 2)}), file=sys.stderr)
 
     def run() -> None:
-        if chosen.uvloop:
+        if options.uvloop:
             import uvloop
 
             uvloop.run(serve())
         else:
             asyncio.run(serve())
 
-    if chosen.profile:
+    if options.profile:
         import cProfile
 
-        cProfile.runctx("run()", globals(), locals(), chosen.profile)
+        cProfile.runctx("run()", globals(), locals(), options.profile)
     else:
         run()
 
 
-class _Nothing(list[tuple[Any, ...]]):
+class _DiscardingList(list[tuple[Any, ...]]):
     def append(self, item: tuple[Any, ...]) -> None:
         pass
 

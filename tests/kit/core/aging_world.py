@@ -1,4 +1,4 @@
-"""A state whose two clocks a test moves, and whose files it names by their paths."""
+"""A state for tests in which files age: the test controls steady time and wall time, and names files by path."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.core.core_world import World
 
 
 class AgingWorld(World):
-    """`ahead_ns`: by how much the time of day is wrong."""
+    """A World with a wall clock, which is `ahead_ns` ahead of the steady time."""
 
     ahead_ns = 0
     volume = 0
@@ -41,8 +41,8 @@ class AgingWorld(World):
             if path.endswith("/"):
                 self.inode_of(e.MkDir(*self.place(path[:-1]), 0o777, 0, cred))
             else:
-                made = self.inode_of(e.Create(*self.place(path), 0o644, 0, True, cred))
-                assert not size or not self.do(e.Fallocate(made.ino, 0, 0, size)).errno
+                inode = self.inode_of(e.Create(*self.place(path), 0o644, 0, True, cred))
+                assert not size or not self.do(e.Fallocate(inode.ino, 0, 0, size)).errno
 
     def rename(self, old: str, new: str) -> None:
         assert not self.do(e.Rename(*self.place(old), *self.place(new), 0, ROOT)).errno
@@ -52,5 +52,5 @@ class AgingWorld(World):
 
     def due(self, policy: str, path: str = "", below: tuple[bytes, ...] = ()) -> dict[str, str]:
         """The paths that would be due under a policy, with their rules."""
-        found = due.due(self.txn, reads.getattr(self.txn, self.resolve(path)), rules.parse(policy), self.cutoffs(), below)
-        return {one.entry.path.decode(): one.rule.text for one in found if one is not None}
+        candidates = due.due(self.txn, reads.getattr(self.txn, self.resolve(path)), rules.parse(policy), self.cutoffs(), below)
+        return {candidate.entry.path.decode(): candidate.rule.text for candidate in candidates if candidate is not None}

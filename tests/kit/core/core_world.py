@@ -16,7 +16,7 @@ SECOND = 1_000_000_000
 
 
 class DictTxn:
-    """An ordered map in memory; the plainest thing that keeps the contract of txn.py. Tests may change or replace `data`."""
+    """The simplest in-memory ordered map that meets the contract of txn.py. Tests may change or replace `data`."""
 
     def __init__(self) -> None:
         self._data = SortedDict()
@@ -46,7 +46,7 @@ class DictTxn:
 
 
 class StrictTxn(DictTxn):
-    """Refuses a scan's iterator that is advanced after a write, and counts writes so that a refusal can be checked."""
+    """Fails if a scan is advanced after a write. Also counts writes, so tests can check that a refusal wrote nothing."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,21 +75,21 @@ class World:
         self.index = 0
         self.waited_ns = 0
         self.log: list[Entry] = []
-        made = self.serve(CreateVolume("vol", settings_json, 0, 0, 0o777))
-        assert made.inode is not None
-        self.volume = made.first
-        self.root: Ino = made.inode.ino
+        result = self.serve(CreateVolume("vol", settings_json, 0, 0, 0o777))
+        assert result.inode is not None
+        self.volume = result.first
+        self.root: Ino = result.inode.ino
         self.session = self.open_session()
         self.seq = 0
         self.acked = 0
 
     @classmethod
     def in_volume(cls, txn: DictTxn, name: str, index: int) -> World:
-        """One more session, in a volume that a state has already."""
+        """Return a World with a new session in an existing volume of `txn`."""
         world = cls.__new__(cls)
         world.txn, world.index, world.waited_ns, world.log = txn, index, 0, []
-        found = reads.volume_by_name(txn, name)
-        world.volume, world.root = found.id, found.root
+        volume = reads.volume_by_name(txn, name)
+        world.volume, world.root = volume.id, volume.root
         world.session, world.seq, world.acked = world.open_session(), 0, 0
         return world
 
@@ -107,21 +107,21 @@ class World:
         return machine.apply(self.txn, entry)
 
     def serve(self, op: Op) -> Result:
-        """An op of the service itself; a refusal must leave no write."""
+        """Apply an op of the service itself, and check that a refusal writes nothing."""
         return self._checked(Item(0, 0, 0, op))
 
     def do(self, op: Op) -> Result:
-        """An op of the session, not deduplicated; a refusal must leave no write."""
+        """Apply an op of the session without deduplication, and check that a refusal writes nothing."""
         return self._checked(Item(self.session, 0, 0, op))
 
     def inode_of(self, op: Op) -> Inode:
-        """The inode that an op of the session leaves; it must have one."""
+        """Apply an op of the session, and return the resulting inode, which must exist."""
         inode = self.do(op).inode
         assert inode is not None
         return inode
 
     def send(self, op: Op, acked: int = 0) -> Result:
-        """An op of the session with the next seq."""
+        """Apply an op of the session with the next seq."""
         self.seq += 1
         return self.apply(Item(self.session, self.seq, acked, op))[0]
 
@@ -131,6 +131,8 @@ class World:
     def _checked(self, item: Item) -> Result:
         before = getattr(self.txn, "writes", 0)
         result = self.apply(item)[0]
-        clock = 1  # every entry leaves its time
-        assert not result.errno or getattr(self.txn, "writes", clock) == before + clock, f"{item.op} was refused and wrote"
+        clock_writes = 1  # every entry writes its timestamp
+        assert not result.errno or getattr(self.txn, "writes", clock_writes) == before + clock_writes, (
+            f"{item.op} was refused and wrote"
+        )
         return result

@@ -38,5 +38,5 @@ def require_sound(txn: DictTxn) -> None:
     steps change nothing, and Hypothesis begins many examples like earlier ones.
     """
     data = txn.data
-    found = _violations(tuple(data), tuple([data[key] for key in data]))
-    assert not found, found
+    violations = _violations(tuple(data), tuple([data[key] for key in data]))
+    assert not violations, violations

@@ -60,29 +60,29 @@ class Scene:
         return {"servers": self.site.admin.listen} | {key: _text(path) for key, path in paths.items()}
 
     async def call(self, method: str, **fields: Any) -> Any:
-        """A field that is None is left out."""
+        """Call a method of the controller. Fields that are None are omitted."""
         request = getattr(csi, f"{method}Request")(**({"secrets": self.secret()} | fields))
         return await getattr(csi_pb2_grpc.ControllerStub(self.channel), method)(request, timeout=DEADLINE_S)
 
-    def creation(self, name: str | None, given: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
-        """The fields of CreateVolume. `given`: changes of the class."""
+    def creation(self, name: str | None, overrides: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
+        """Return the fields of a CreateVolume request. `overrides` changes the parameters of the StorageClass."""
         metadata = {names.CLAIM_NAME: "data", names.CLAIM_NAMESPACE: "team", names.PV_NAME: name}
-        parameters = {key: value for key, value in (CLASS | metadata | (given or {})).items() if value is not None}
-        usual = {"capacity_range": {"required_bytes": MIB}, "volume_capabilities": [capability()]}
-        return {"name": name, "parameters": parameters} | usual | fields
+        parameters = {key: value for key, value in (CLASS | metadata | (overrides or {})).items() if value is not None}
+        defaults = {"capacity_range": {"required_bytes": MIB}, "volume_capabilities": [capability()]}
+        return {"name": name, "parameters": parameters} | defaults | fields
 
-    async def create(self, name: str, given: dict[str, Any] | None = None, **fields: Any) -> csi.Volume:
-        made: csi.Volume = (await self.call("CreateVolume", **self.creation(name, given, **fields))).volume
-        return made
+    async def create(self, name: str, overrides: dict[str, Any] | None = None, **fields: Any) -> csi.Volume:
+        volume: csi.Volume = (await self.call("CreateVolume", **self.creation(name, overrides, **fields))).volume
+        return volume
 
     async def stat(self, path: str) -> AttrFields | None:
-        found = await self.root.read(resolve=pb.ResolvePath(start=self.root.root, path=path.encode()))
-        return None if found.errno else Attr(found.attr).fields
+        response = await self.root.read(resolve=pb.ResolvePath(start=self.root.root, path=path.encode()))
+        return None if response.errno else Attr(response.attr).fields
 
     async def ino(self, path: str) -> int:
-        found = await self.stat(path)
-        assert found is not None, path
-        return found.ino
+        attr = await self.stat(path)
+        assert attr is not None, path
+        return attr.ino
 
     async def change(self, **op: Any) -> pb.Response:
         answer = await self.root.change(**op)
@@ -90,8 +90,8 @@ class Scene:
         return answer
 
     async def place(self, path: str) -> dict[str, Any]:
-        above, _, name = path.rpartition("/")
-        return {"parent": await self.ino(above), "name": name.encode()}
+        parent, _, name = path.rpartition("/")
+        return {"parent": await self.ino(parent), "name": name.encode()}
 
     async def mkdir(self, path: str) -> None:
         await self.change(mkdir=pb.MkDir(**await self.place(path), mode=0o755))
@@ -106,24 +106,26 @@ class Scene:
         return (await self.root.change(fallocate=pb.Fallocate(ino=await self.ino(path), length=size))).errno
 
     async def paths(self, top: str = "") -> set[str]:
-        found = set()
+        paths = set()
         for entry in (await self.root.read(readdir=pb.ReadDir(ino=await self.ino(top), limit=1000))).entries:
             path = f"{top}/{entry.name.decode()}".lstrip("/")
-            found |= {path} | (await self.paths(path) if entry.type == stat.S_IFDIR >> 12 else set())
-        return found
+            paths |= {path} | (await self.paths(path) if entry.type == stat.S_IFDIR >> 12 else set())
+        return paths
 
     async def quotas(self) -> dict[str, int]:
-        """Those outside the trash."""
+        """Return the byte limit of each quota outside the trash, by path."""
         async with self.site.admin.admin_stub() as stub:
-            listed = [one async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for one in page.quotas]
-        return {one.path[1:]: one.limits.bytes for one in listed if one.path.startswith("/k")}
+            quotas = [
+                quota async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for quota in page.quotas
+            ]
+        return {quota.path[1:]: quota.limits.bytes for quota in quotas if quota.path.startswith("/k")}
 
     async def snapshots(self) -> set[str]:
-        """The name and the holds of each, also of removed directories."""
-        asked = [pb.ListSnapshots(ino=self.root.root, displaced=b"/")]
-        asked += [pb.ListSnapshots(ino=await self.ino(path)) for path in await self.quotas()]
-        found = [one for request in asked for one in (await self.root.read(list_snapshots=request)).snapshots]
-        return {" ".join([one.name.decode(), *one.holds]) for one in found}
+        """Return the name and holds of each snapshot, including snapshots of removed directories."""
+        requests = [pb.ListSnapshots(ino=self.root.root, displaced=b"/")]
+        requests += [pb.ListSnapshots(ino=await self.ino(path)) for path in await self.quotas()]
+        snapshots = [snapshot for request in requests for snapshot in (await self.root.read(list_snapshots=request)).snapshots]
+        return {" ".join([snapshot.name.decode(), *snapshot.holds]) for snapshot in snapshots}
 
     async def state(self) -> set[str]:
         """Everything that a call could leak, once the controller's sessions have ended."""
@@ -131,7 +133,7 @@ class Scene:
         assert leader is not None
         await until(lambda: len(list(leader.sessions)) == 1, "the end of the controller's sessions")
         async with self.site.admin.admin_stub() as stub:
-            volumes = {f"volume {one.name}" for one in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
+            volumes = {f"volume {volume.name}" for volume in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
         objects = {f"object {path.relative_to(self.store)}" for path in self.store.rglob("*") if path.is_file()}
         quotas = {f"quota {path} {size}" for path, size in (await self.quotas()).items()}
         paths = await self.paths() - {"k8s/.csi", "k8s/.csi/volumes", "k8s/.csi/snapshots"}

@@ -34,7 +34,7 @@ MISSING_IMAGE: Final = "missing:1"
 _TIMES: Final = Times(stage_s=120, unstage_s=120, report_s=1, usage_s=60, settings_s=0.1, maintenance_s=0.5)
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     try:
         with open(os.pidfd_open(pid), "rb") as process:
             return not select.select([process], [], [], 0)[0]
@@ -43,7 +43,7 @@ def runs(pid: int) -> bool:
 
 
 class FileCluster:
-    """Like a kubelet whose back-off never ends, it does not restart containers."""
+    """A fake Kubernetes cluster that is stored in files. It never restarts containers, like a kubelet in endless back-off."""
 
     namespace = "keelfs"
 
@@ -55,15 +55,15 @@ class FileCluster:
         return dict(self._read("node.json"))
 
     async def own_pods(self) -> list[Json]:
-        found = [json.loads(path.read_text()) for path in self._directory.glob("pods/*.json")]
-        for pod in found:
-            if not runs(pod["pid"]):
+        pods = [json.loads(path.read_text()) for path in self._directory.glob("pods/*.json")]
+        for pod in pods:
+            if not is_running(pod["pid"]):
                 reason = "CrashLoopBackOff" if pod["pid"] else "ErrImagePull"
                 pod["status"] = {"containerStatuses": [{"name": "mount", "state": {"waiting": {"reason": reason}}}]}
-        return found
+        return pods
 
     async def pod(self, uid: str) -> None:
-        """No application pod is known."""
+        """Return None, because this fake has no application pods."""
 
     async def mount_pod(self, name: str) -> Json | None:
         return next((pod for pod in await self.own_pods() if pod["metadata"]["name"] == name), None)
@@ -73,13 +73,26 @@ class FileCluster:
             raise ApiError("exceeded quota", 403)
         name, [container] = pod["metadata"]["name"], pod["spec"]["containers"]
         path, pid = self._directory / f"pods/{name}.json", 0
-        places = {one["name"]: one["hostPath"]["path"] for one in pod["spec"]["volumes"] if "hostPath" in one}
-        places["cache"] = f"{places['state']}/cache"
+        host_paths = {volume["name"]: volume["hostPath"]["path"] for volume in pod["spec"]["volumes"] if "hostPath" in volume}
+        host_paths["cache"] = f"{host_paths['state']}/cache"
         if path.exists():
             return str(name)
         if container["image"] != MISSING_IMAGE:
-            words = [re.sub("=/(state|cache|key)", lambda found: f"={places[found[1]]}", word) for word in container["args"]]
-            command = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"', name, sys.executable, "-m", "keelfs", *words]
+            arguments = [
+                re.sub("=/(state|cache|key)", lambda match: f"={host_paths[match[1]]}", word) for word in container["args"]
+            ]
+            command = [
+                "unshare",
+                "--uts",
+                "sh",
+                "-c",
+                'hostname "$0"; exec "$@"',
+                name,
+                sys.executable,
+                "-m",
+                "keelfs",
+                *arguments,
+            ]
             with (self._directory / "pods.log").open("ab") as log:
                 self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, process_group=0))  # noqa: ASYNC220
             pid = self._processes[-1].pid
@@ -89,7 +102,7 @@ class FileCluster:
 
     async def delete_pod(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            if runs(pid := self._read(f"pods/{name}.json")["pid"]):
+            if is_running(pid := self._read(f"pods/{name}.json")["pid"]):
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(pid, signal.SIGKILL)
             (self._directory / f"pods/{name}.json").unlink()

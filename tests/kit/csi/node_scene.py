@@ -23,7 +23,7 @@ from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from keelfs.tls.certificates import make_missing
-from tests.kit.csi.node_process import IMAGE, runs
+from tests.kit.csi.node_process import IMAGE, is_running
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
@@ -45,7 +45,9 @@ def refused(code: grpc.StatusCode, *words: str) -> Iterator[None]:
 
 
 class Scene:
-    """A volume with the ID `a` is the directory `a` in `shared`, for which the client `name` has a grant."""
+    """A CSI node plugin under test. The volume with the ID `a` is the directory `shared/a`, and the client `name` has a grant
+    for `shared`.
+    """
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
@@ -68,7 +70,7 @@ class Scene:
         self.cluster.keelfs("grant", "add", name, f"{self.cluster.url}/{self.name}", *terms)
 
     def secret_of(self, name: str) -> dict[str, str]:
-        """With a new certificate."""
+        """Issue a new certificate for the client `name`, and return a Secret with it."""
         certs = own_certificates.authority()
         for suffix in ("crt", "key"):
             (certs / f"{name}.{suffix}").unlink(missing_ok=True)
@@ -80,8 +82,8 @@ class Scene:
         (self.directory / "draft").write_text(json.dumps(value))
         (self.directory / "draft").replace(self.directory / name)
 
-    def configure(self, image: str = IMAGE, **more: object) -> None:
-        self.write("settings.json", {"parameters": {"mountImage": image}, **more})
+    def configure(self, image: str = IMAGE, **extra_settings: object) -> None:
+        self.write("settings.json", {"parameters": {"mountImage": image}, **extra_settings})
 
     def start(self, **times: float) -> None:
         with (self.directory / "driver.log").open("ab") as log:
@@ -94,10 +96,10 @@ class Scene:
             self.driver.wait()
 
     def kill_pods(self) -> None:
-        for pid in filter(runs, (pod["pid"] for pod in self.pods())):
+        for pid in filter(is_running, (pod["pid"] for pod in self.pods())):
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)
-            wait_for(lambda: not runs(pid))  # noqa: B023
+            wait_for(lambda: not is_running(pid))  # noqa: B023
 
     def lose_power(self) -> None:
         self.kill_driver()
@@ -106,38 +108,38 @@ class Scene:
             subprocess.run(["umount", "--force", "--lazy", "--no-canonicalize", path], check=False, capture_output=True)
 
     def fields(self, method: str, volume: str = "a", pod: str = "p1", given: dict[str, str] | None = None) -> dict[str, Any]:
-        """The usual fields of a call. `given`: more volume attributes."""
+        """Return the default fields of a call. `given` has additional volume attributes."""
         context = {"volume": "test", "directory": self.name, "path": f"{self.name}/{volume}", **(given or {})}
         context |= {names.POD_NAME: pod, names.POD_NAMESPACE: "team", names.POD_UID: pod}
         target = self.target(volume, pod)
         target.parent.mkdir(parents=True, exist_ok=True)
-        usual = {"volume_id": volume, "volume_capability": capability(), "volume_context": context, "secrets": self.secret}
-        usual |= {"staging_target_path": f"/staged/{volume}", "target_path": str(target), "volume_path": str(target)}
-        known = getattr(csi, f"Node{method}Request").DESCRIPTOR.fields_by_name
-        return {name: value for name, value in usual.items() if name in known}
+        defaults = {"volume_id": volume, "volume_capability": capability(), "volume_context": context, "secrets": self.secret}
+        defaults |= {"staging_target_path": f"/staged/{volume}", "target_path": str(target), "volume_path": str(target)}
+        request_fields = getattr(csi, f"Node{method}Request").DESCRIPTOR.fields_by_name
+        return {name: value for name, value in defaults.items() if name in request_fields}
 
     def begin(
         self, method: str, volume: str = "a", pod: str = "p1", given: dict[str, str] | None = None, **fields: Any
     ) -> grpc.Future[Any]:
-        """A field that is None is left out."""
+        """Start a call of the node service, and return its future. Fields that are None are omitted."""
         request = getattr(csi, f"Node{method}Request")(**self.fields(method, volume, pod, given) | fields)
         call = getattr(csi_pb2_grpc.NodeStub(self.channel), f"Node{method}")
         future: grpc.Future[Any] = call.future(request, timeout=150, wait_for_ready=True)
         return future
 
-    def call(self, *what: Any, **fields: Any) -> Any:
+    def call(self, *arguments: Any, **fields: Any) -> Any:
 
-        return self.begin(*what, **fields).result()
+        return self.begin(*arguments, **fields).result()
 
-    def insist(self, *what: Any, **fields: Any) -> None:
-        """Repeat a call as the kubelet does."""
+    def insist(self, *arguments: Any, **fields: Any) -> None:
+        """Retry a call until it succeeds, as the kubelet does."""
 
         def succeeds() -> bool:
-            error: Any = self.begin(*what, **fields).exception()
+            error: Any = self.begin(*arguments, **fields).exception()
             assert error is None or error.code() in (grpc.StatusCode.ABORTED, grpc.StatusCode.UNAVAILABLE), error
             return error is None
 
-        wait_for(succeeds, f"the success of {what}", every_s=0.1)
+        wait_for(succeeds, f"the success of {arguments}", every_s=0.1)
 
     def use(self, volume: str = "a", pod: str = "p1", given: dict[str, str] | None = None, **fields: Any) -> Path:
         self.call("StageVolume", volume, pod, given, **fields)
@@ -153,16 +155,16 @@ class Scene:
         return self.directory / "pods" / pod / volume / "mount"
 
     def pods(self) -> list[dict[str, Any]]:
-        found = []
+        pods = []
         for path in self.directory.glob("pods/*.json"):
             with contextlib.suppress(FileNotFoundError):
-                found.append(json.loads(path.read_text()))
-        return found
+                pods.append(json.loads(path.read_text()))
+        return pods
 
     def state(self) -> Path:
-        """Of the only mount."""
-        [found] = self.plugin.glob("mounts/*/state")
-        return found
+        """Return the state directory of the only mount."""
+        [directory] = self.plugin.glob("mounts/*/state")
+        return directory
 
     def events(self) -> str:
         return (self.directory / "events").read_text()
@@ -177,7 +179,10 @@ class Scene:
 
 @contextlib.contextmanager
 def staging(cluster: Cluster, directory: Path, **times: float) -> Iterator[Scene]:
-    """The directory is a shared mount, like the kubelet's. The test must leave nothing behind, and cause no traceback."""
+    """Run the node plugin in `directory`, which becomes a shared mount like the kubelet's.
+
+    Fails if the test leaves anything behind, or if the plugin logs a traceback.
+    """
     require("fuse")
     subprocess.run(["mount", "--bind", "--make-private", "--make-shared", directory, directory], check=True)
     scene = Scene(cluster, directory)

@@ -16,18 +16,22 @@ from urllib.parse import parse_qsl, urlsplit
 Json = dict[str, Any]
 
 
-def _key(one: Json) -> tuple[str, str, str]:
-    plural = one["kind"].lower() + ("es" if one["kind"].endswith("s") else "s")
-    return plural, one["metadata"].get("namespace", ""), one["metadata"].get("name") or one["metadata"]["generateName"]
+def _key(resource: Json) -> tuple[str, str, str]:
+    plural = resource["kind"].lower() + ("es" if resource["kind"].endswith("s") else "s")
+    return (
+        plural,
+        resource["metadata"].get("namespace", ""),
+        resource["metadata"].get("name") or resource["metadata"]["generateName"],
+    )
 
 
 class StoredApi(ThreadingHTTPServer):
     def __init__(self, home: Path) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects: dict[tuple[str, str, str], Json] = {}  # by plural, namespace and name
-        self.changes: list[tuple[str, str, Json]] = []  # plural, type, object. A version is a length of this list
+        self.changes: list[tuple[str, str, Json]] = []  # (plural, type, object); the list's length is the resourceVersion
         self.lists: Counter[str] = Counter()
-        self.refusal = 0  # a status for all requests
+        self.refusal = 0  # if set, all requests fail with this HTTP status
         self.changed = threading.Condition()
         self.kubeconfig = home / "kubeconfig"
         config = {
@@ -39,19 +43,19 @@ class StoredApi(ThreadingHTTPServer):
 
     def put(self, *objects: Json, change: str = "MODIFIED") -> None:
         with self.changed:
-            for one in objects:
-                for key, text in one.pop("stringData", {}).items():
-                    one.setdefault("data", {})[key] = base64.b64encode(text.encode()).decode()
-                one["metadata"]["resourceVersion"] = str(len(self.changes) + 1)
-                self.changes.append((_key(one)[0], change, one))
-                self.objects[_key(one)] = one
+            for resource in objects:
+                for key, text in resource.pop("stringData", {}).items():
+                    resource.setdefault("data", {})[key] = base64.b64encode(text.encode()).decode()
+                resource["metadata"]["resourceVersion"] = str(len(self.changes) + 1)
+                self.changes.append((_key(resource)[0], change, resource))
+                self.objects[_key(resource)] = resource
                 if change == "DELETED":
-                    del self.objects[_key(one)]
+                    del self.objects[_key(resource)]
             self.changed.notify_all()
 
     def all(self, plural: str) -> list[Json]:
         with self.changed:
-            return [one for key, one in self.objects.items() if key[0] == plural]
+            return [resource for key, resource in self.objects.items() if key[0] == plural]
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -66,7 +70,12 @@ class _Handler(BaseHTTPRequestHandler):
         if self.server.refusal or (name and old is None):
             self._answer({"message": "refused or not found"}, self.server.refusal or 404)
         elif self.command == "GET":
-            self._answer(old) if old else self._watch(plural, query) if "watch" in query else self._list(plural, query)
+            if old:
+                self._answer(old)
+            elif "watch" in query:
+                self._watch(plural, query)
+            else:
+                self._list(plural, query)
         elif old and old.get("type") != body.get("type"):
             self._answer({"message": "type: field is immutable"}, 422)
         else:
@@ -76,21 +85,21 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_PUT = do_POST = do_PATCH = _serve
 
     def _list(self, plural: str, query: dict[str, str]) -> None:
-        version, found = len(self.server.changes), self.server.all(plural)
+        version, resources = len(self.server.changes), self.server.all(plural)
         start = int(query.get("continue", 0))
         end = start + int(query["limit"])
         self.server.lists[plural] += not start
-        metadata = {"resourceVersion": str(version), "continue": str(end) if end < len(found) else ""}
-        self._answer({"items": found[start:end], "metadata": metadata})
+        metadata = {"resourceVersion": str(version), "continue": str(end) if end < len(resources) else ""}
+        self._answer({"items": resources[start:end], "metadata": metadata})
 
     def _watch(self, plural: str, query: dict[str, str]) -> None:
         self._answer(None)
         version = int(query["resourceVersion"])
         with self.server.changed, contextlib.suppress(OSError):
             while not self.server.refusal:
-                for kind, change, one in self.server.changes[version:]:
+                for kind, change, resource in self.server.changes[version:]:
                     if kind == plural:
-                        self.wfile.write(json.dumps({"type": change, "object": one}).encode() + b"\n")
+                        self.wfile.write(json.dumps({"type": change, "object": resource}).encode() + b"\n")
                 version = len(self.server.changes)
                 self.server.changed.wait(0.2)
 

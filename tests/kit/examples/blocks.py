@@ -23,8 +23,11 @@ _EXIT_CODE: Final = re.compile(r" # .*\bexit code (\d+)$")
 
 @dataclass(frozen=True)
 class Step:
-    """A command and the lines that the page shows below it. `then`: a command that follows it unseen. `varies`: a regular
-    expression for the parts of this output that differ from run to run. `prints`: one that the output must contain."""
+    """A command and the output that the page shows below it.
+
+    `then` is a hidden command that runs after it. `varies` is a regular expression for the parts of the output that differ
+    between runs, and `prints` is a regular expression that the output must contain.
+    """
 
     command: str
     shown: tuple[str, ...] = ()
@@ -34,14 +37,17 @@ class Step:
 
     @property
     def exit_code(self) -> int:
-        found = _EXIT_CODE.search(self.command)
-        return int(found[1]) if found else 0
+        match = _EXIT_CODE.search(self.command)
+        return int(match[1]) if match else 0
 
 
 @dataclass(frozen=True)
 class Block:
-    """`place`: the word after the language, which says where the block runs. `number`: among the page's blocks for that place.
-    `span`: where its text is in the page."""
+    """An example on a page: a shell session or a Python program.
+
+    `place` is the word after the fence's language, which says where the block runs. `number` is its index among the page's
+    blocks with that place. `span` is the character range of its text in the page.
+    """
 
     page: str
     line: int
@@ -53,14 +59,14 @@ class Block:
 
     @property
     def text(self) -> str:
-        """What stands at `span`."""
+        """The block's Markdown text, which belongs at `span`."""
         head = "" if self.is_program else PROMPT
         between = "\n```\n\nOutput:\n\n```text" if self.is_program else ""
         return "".join(f"{line}\n" for step in self.steps for line in (head + step.command + between, *step.shown))
 
 
 def pages_with(fence: str) -> list[str]:
-    """The pages with a block that begins with that line."""
+    """Return the pages that have a block whose opening line is `fence`."""
     paths = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
     return [path.relative_to(ROOT).as_posix() for path in paths if f"\n{fence}\n" in path.read_text()]
 
@@ -68,21 +74,21 @@ def pages_with(fence: str) -> list[str]:
 def blocks_of(page: str, place: str = "") -> list[Block]:
     """The blocks of a page that run in that place."""
     text, blocks = (ROOT / page).read_text(), []
-    for found in _BLOCK.finditer(text):
-        line = text.count("\n", 0, found.end("notes") if found["notes"] else found.start()) + 1
-        if found["place"] == place:
-            steps = _with_notes(steps_of(found["session"]), found["notes"])
-            blocks.append(Block(page, line, place, len(blocks), steps, found.span("session")))
-        elif found["kind"] == place:
-            assert found["output"] is not None, f"{page}:{line}: add 'Output:' and an empty ```text block below the program"
-            step = Step(found["program"].rstrip("\n"), tuple(found["output"].splitlines()))
-            span = (found.start("program"), found.end("output"))
+    for match in _BLOCK.finditer(text):
+        line = text.count("\n", 0, match.end("notes") if match["notes"] else match.start()) + 1
+        if match["place"] == place:
+            steps = _with_notes(steps_of(match["session"]), match["notes"])
+            blocks.append(Block(page, line, place, len(blocks), steps, match.span("session")))
+        elif match["kind"] == place:
+            assert match["output"] is not None, f"{page}:{line}: add 'Output:' and an empty ```text block below the program"
+            step = Step(match["program"].rstrip("\n"), tuple(match["output"].splitlines()))
+            span = (match.start("program"), match.end("output"))
             blocks.append(Block(page, line, place, len(blocks), (step,), span, is_program=True))
     return blocks
 
 
 def steps_of(session: str) -> list[Step]:
-    """Splits a session. A command begins with the prompt, and ends where the shell would end it."""
+    """Split a shell session into steps. A command begins at a prompt, and ends where the shell considers it complete."""
     before, *parts = re.split(rf"^{re.escape(PROMPT)}", session, flags=re.MULTILINE)
     assert not before, f"a session begins with {PROMPT!r}, not with {before!r}"
     steps = []
@@ -93,10 +99,10 @@ def steps_of(session: str) -> list[Step]:
 
 
 def is_complete(command: str) -> bool:
-    """Whether the shell would run it without asking for another line."""
+    """Return whether the shell would run `command` without asking for another line."""
     if not re.search(r"<<|[\n'\"({|&;\\]", command):
-        return True  # most are, and need no process
-    # An open here-document is only a warning.
+        return True  # most commands are this simple, so avoid starting bash
+    # Check stderr rather than the exit code, because bash only warns about an unterminated here-document.
     return not command.endswith("\\") and not subprocess.run(["bash", "-nc", command], capture_output=True, check=False).stderr
 
 
@@ -105,14 +111,14 @@ def _with_notes(steps: list[Step], notes: str) -> tuple[Step, ...]:
         note = _NOTE.fullmatch(line)
         assert note, f"{line} is no 'then', 'varies' or 'prints'"
         start, kind, text = note.groups()
-        meant = [at for at, step in enumerate(steps) if step.command.startswith(start)]
-        assert len(meant) == 1, f"{line}: {len(meant)} commands of its block begin like that"
-        steps[meant[0]] = replace(steps[meant[0]], **{kind: text})
+        matching = [index for index, step in enumerate(steps) if step.command.startswith(start)]
+        assert len(matching) == 1, f"{line}: {len(matching)} commands of its block begin like that"
+        steps[matching[0]] = replace(steps[matching[0]], **{kind: text})
     return tuple(steps)
 
 
 def rewrite(block: Block) -> None:
-    """Puts the block into its page. It reads the page again, because the blocks above may have changed their length."""
+    """Write the block back into its page. The page is parsed again, because earlier blocks may have changed in length."""
     path, (start, end) = ROOT / block.page, blocks_of(block.page, block.place)[block.number].span
     text = path.read_text()
     path.write_text(text[:start] + block.text + text[end:])

@@ -13,7 +13,8 @@ from tests.kit.examples.blocks import Step
 #: This line stands for any number of lines.
 ELISION: Final = "[...]"
 
-#: What differs from run to run in the output of many commands. A note above a block adds what differs in only one.
+#: Patterns for output that differs between runs of many commands. A `varies` note above a block adds a pattern for a single
+#: command.
 _VARYING: Final = {
     "time": r"\b\d{4}-\d\d-\d\d(?:[ T-]\d\d(?::\d\d){0,2}(?:\.\d+)?)?|\b\d\d:\d\d:\d\d(?:\.\d+)?",
     "time of ls and helm": r"\b(?:[A-Z][a-z]{2} ){1,2}\d\d? (?:\d\d:\d\d|<time> \d{4})",
@@ -25,15 +26,17 @@ _VARYING: Final = {
     "size of trailers": r"(?<=^trailers )[\d.]+ KiB",  # a slow writer makes more slices
     "log index": r"(?<=\bindex )\d+",
     "term, index and lag": r"(?:(?<= leader )|(?<= follower )|(?<= learner ))\d+ \d+ \d+",
-    "port": r"(?<=127\.0\.0\.1:)\d{5}\b",  # a free one; those that the pages choose have four digits
+    "port": r"(?<=127\.0\.0\.1:)\d{5}\b",  # an automatically chosen port; the pages' own ports have four digits
     "process": r"(?<=\bprocess )\d+",
     "leader": r"[\w-]+(?= leads, \d of 3 voters)",
 }
 
 
 def masked(line: str, varies: str = "") -> str | None:
-    """The line without what differs from run to run, and without the padding of columns, which depends on that. None: `varies`
-    covers the whole line, which may therefore be missing."""
+    """Mask the parts of a line that differ between runs, and collapse the column padding, which depends on them.
+
+    Returns None if `varies` matches the whole line. Such a line is optional.
+    """
     if varies and re.search(varies, line):
         line = re.sub(varies, "", line).strip()
         if not line:
@@ -60,7 +63,9 @@ def refreshed(step: Step, printed: Sequence[str]) -> tuple[str, ...]:
             continue
         # A changed line beside an elision stays visible.
         changed = [line for line in old[start:end] if line != ELISION]
-        similar = {found for line in changed for found in difflib.get_close_matches(line, new[new_start:new_end], 1, 0)}
-        part = [printed[at] if new[at] in similar else ELISION for at in range(new_start, new_end)]
+        similar = {match for line in changed for match in difflib.get_close_matches(line, new[new_start:new_end], 1, 0)}
+        part = [printed[index] if new[index] in similar else ELISION for index in range(new_start, new_end)]
         lines += part if ELISION in part else [*part, ELISION]
-    return tuple(one for line, same in itertools.groupby(lines) for one in ([line] if line == ELISION else same))
+    return tuple(
+        output_line for line, repeats in itertools.groupby(lines) for output_line in ([line] if line == ELISION else repeats)
+    )

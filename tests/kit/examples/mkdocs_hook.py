@@ -1,6 +1,6 @@
 """Shows the sessions on the documentation site, with a button that copies only the commands.
 
-Pygments' own lexer would take a here-document for output, and output that begins with `#` for a command.
+Pygments' own lexer would mistake a here-document for output, and output that begins with `#` for a command.
 """
 
 from __future__ import annotations

@@ -17,15 +17,18 @@ REFRESH: Final = "KEELFS_TEST_REFRESH"
 _END: Final = "######## end of the step"
 
 
-def follow(blocks: Sequence[Block], run: Callable[[str], str], own: Mapping[str, str] | None = None) -> None:
-    """`run` gives a script to one bash, or a program to one Python, and returns the output. `own`: the names in the page that a
-    reader replaces with their own, and the test's. The output gets the page's names back."""
+def follow(blocks: Sequence[Block], run: Callable[[str], str], placeholders: Mapping[str, str] | None = None) -> None:
+    """Run the blocks and compare their output with the page, or rewrite the page if REFRESH is set.
+
+    `run` executes a script in one bash, or a program in one Python, and returns the output. `placeholders` maps the names that
+    a reader would replace to the test's values. The replacement is reversed in the output.
+    """
     assert blocks
-    own = own or {}
-    output = run(with_names(script_of(blocks), own))
-    *outputs, rest = with_names(output, {real: name for name, real in own.items()}).split(f"\n{_END}\n")
-    places = [f"{block.page}:{block.line}: {step.command}" for block in blocks for step in block.steps]
-    assert len(outputs) == len(places), f"{places[len(outputs)]}\nfailed with:\n{rest}\nAll output:\n{output}"
+    placeholders = placeholders or {}
+    output = run(with_names(script_of(blocks), placeholders))
+    *outputs, rest = with_names(output, {real: name for name, real in placeholders.items()}).split(f"\n{_END}\n")
+    locations = [f"{block.page}:{block.line}: {step.command}" for block in blocks for step in block.steps]
+    assert len(outputs) == len(locations), f"{locations[len(outputs)]}\nfailed with:\n{rest}\nAll output:\n{output}"
     printed = (tuple(line.rstrip() for line in text.strip("\n").splitlines()) for text in outputs)
     differences = []
     for block in blocks:
@@ -43,13 +46,13 @@ def follow(blocks: Sequence[Block], run: Callable[[str], str], own: Mapping[str,
 
 
 def with_names(text: str, names: Mapping[str, str]) -> str:
-    """Replaces each key with its value, the longest keys first."""
+    """Replace each key with its value, the longest keys first."""
     pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
-    return re.sub(pattern, lambda found: names[found[0]], text) if names else text
+    return re.sub(pattern, lambda match: names[match[0]], text) if names else text
 
 
 def script_of(blocks: Sequence[Block]) -> str:
-    """It prints a line at the end of each step, and stops at the first step that fails."""
+    """Join the blocks into a script that prints a marker after each step, and stops at the first step that fails."""
     steps = [step for block in blocks for step in block.steps]
     if blocks[0].is_program:
         return "".join(f"{step.command}\nprint('\\n{_END}')\n" for step in steps)

@@ -1,4 +1,4 @@
-"""How tests get a descriptor that the kernel serves from a copy, and how they tell."""
+"""Helpers for passthrough tests: open a descriptor that the kernel serves from a local copy, and detect whether it does."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def read_bytes(mountpoint: Path) -> int:
 
 
 def is_backed(mountpoint: Path, fd: int) -> bool:
-    """Whether a read that the mount's page cache cannot serve still does not reach the mount."""
+    """Return whether `fd` uses passthrough, that is, whether a read that misses the page cache bypasses the mount."""
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     before = read_bytes(mountpoint)
     assert os.pread(fd, 1, 0)
@@ -45,22 +45,22 @@ def is_backed(mountpoint: Path, fd: int) -> bool:
 
 
 def open_backed(mountpoint: Path, path: Path) -> int:
-    """Read a file, so that it gets a copy. Returns a descriptor of it that uses the copy."""
-    found = []
+    """Read a file so that the mount makes a local copy, and return a descriptor that uses the copy."""
+    backed_fds = []
 
     def try_once() -> bool:
         fd = os.open(path, os.O_RDONLY)
         if is_backed(mountpoint, fd):
-            found.append(fd)
+            backed_fds.append(fd)
         else:
             os.close(fd)
-        return bool(found)
+        return bool(backed_fds)
 
     with path.open("rb") as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the mount counts only the reads that reach it
         file.read()
     wait_for(try_once, "the file to get a copy", every_s=0.02)
-    return found[0]
+    return backed_fds[0]
 
 
 def contents(fd: int) -> bytes:
@@ -68,5 +68,5 @@ def contents(fd: int) -> bytes:
 
 
 def copies_of(mountpoint: Path) -> set[str]:
-    """The names of the files in the directory of a mount of tests/kit/real/cluster.py."""
+    """Return the file names of the passthrough copies of a mount that tests/kit/real/cluster.py has started."""
     return {name for _, _, names in os.walk(f"{mountpoint}.cache/copies") for name in names}

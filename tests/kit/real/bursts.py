@@ -15,7 +15,7 @@ def fill(directory: Path, data: bytes) -> None:
 
 
 def churn(directory: Path, data: bytes) -> None:
-    """Replace all that `fill` has made, or an earlier `churn`."""
+    """Replace everything that `fill` or an earlier `churn` has created."""
     (directory / "below").rename(old := directory / "old")
     _make_below(directory, data)
     _write(old / "passing", data[::-1])
@@ -27,7 +27,7 @@ def churn(directory: Path, data: bytes) -> None:
 
 
 def require_result(directory: Path, data: bytes) -> None:
-    """Require that the directory has exactly what `fill` or `churn` has made of this data."""
+    """Assert that the directory contains exactly what `fill` or `churn` creates from `data`."""
     below = directory / "below"
     assert (sorted(os.listdir(directory)), sorted(os.listdir(below))) == (["below", "file"], ["empty", "link", "small"])
     assert [path.read_bytes() for path in (directory / "file", below / "link", below / "empty")] == [data, data[:100], b""]
@@ -35,11 +35,11 @@ def require_result(directory: Path, data: bytes) -> None:
 
 
 def _make_below(directory: Path, data: bytes) -> None:
-    (made := directory / "new").mkdir()
-    _write(made / "small", data[:100])
-    (made / "small").chmod(0o640)
-    (made / "link").symlink_to("small")
-    made.rename(directory / "below")
+    (new_directory := directory / "new").mkdir()
+    _write(new_directory / "small", data[:100])
+    (new_directory / "small").chmod(0o640)
+    (new_directory / "link").symlink_to("small")
+    new_directory.rename(directory / "below")
     _write(directory / "below" / "empty", b"")
 
 

@@ -1,4 +1,4 @@
-"""Real servers and mounts for tests: one way to start, reach, break and end them.
+"""Real servers and mounts for tests: one way to start, reach, break and stop them.
 
     with Cluster(home) as cluster:             # one server, as `keelfs server` runs it for its user
         cluster.start()                        # it serves a volume
@@ -11,13 +11,13 @@
         leader = cluster.leader()              # waits until one leads
         cluster.kill(leader)
         cluster.nodes[leader].start()
-        cluster.same_state()                   # all work, and have the same state
+        cluster.same_state()                   # all are healthy, and have the same state
 
-    with Cluster(home, 3, groups=3) as cluster:  # a process for each Raft group on each node; `kill` hits only the first's
+    with Cluster(home, 3, groups=3) as cluster:  # one process per Raft group and node; `kill` affects only group 1
         cluster.start()
-        cluster.group_pid("n2", 3)               # the others are found by their locks
+        cluster.group_pid("n2", 3)               # finds another group's process by its lock file
 
-Everything lies below `home`: the data of a node in home/NAME, what it says in home/NAME.log, file data in home/objects. Leaving
+Everything is below `home`: the data of a node in home/NAME, its output in home/NAME.log, file data in home/objects. Leaving
 the context unmounts and stops all of it. tests/conftest.py has fixtures for `home`, and for a `cluster` that a module shares.
 
 A server inside the test's own process is in tests/kit/servers/stream_peer.py (`serving`).
@@ -56,9 +56,10 @@ from tests.kit.real.zygote import zygote
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 VOLUME: Final = "test"
-#: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/internals/testing.md).
+#: The durability of volumes whose test sets none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync`
+#: (docs/internals/testing.md).
 DURABILITY: Final = {"leases": "async", "dirsync": "dirsync", "sync": "sync"}[os.environ.get("KEELFS_TEST_MODE", "leases")]
-#: For every program of the tests, also one with an environment of its own.
+#: Environment variables for every program that the tests start, including those with their own environment.
 SUITE_SETTINGS: Final = {
     "KEELFS_DEFAULT_DURABILITY": DURABILITY,  # of new volumes, however a test creates them
     "KEELFS_CACHE_FREE": "0",  # what the caches keep must not depend on how full this machine's disk is
@@ -81,11 +82,11 @@ def keelfs(
     network: str = "",
     said: str = "",
 ) -> subprocess.CompletedProcess[str]:
-    """Run the command as a user would. `network`: the file of a network namespace. `said`: on standard input."""
+    """Run the `keelfs` command as a user would. `network` is the path of a network namespace, and `said` is standard input."""
     _require_fuse_for(arguments)
-    done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said)
-    assert not check or done.returncode == 0, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-    return done
+    process = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said)
+    assert not check or process.returncode == 0, f"{arguments}: exit {process.returncode}\n{process.stdout}{process.stderr}"
+    return process
 
 
 class Process(Program):
@@ -101,14 +102,14 @@ class Process(Program):
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> Any:
         if self.prefix:
             return super()._launch(arguments, log, ready)
-        with open(os.devnull, "rb") as nothing:
-            return zygote().start(arguments, self.env, self.network, (nothing.fileno(), log, log), ready, patch=self.patch)
+        with open(os.devnull, "rb") as devnull:
+            return zygote().start(arguments, self.env, self.network, (devnull.fileno(), log, log), ready, patch=self.patch)
 
     def stop(self) -> int:
-        """The test fails when it does not end by itself."""
-        ran = self.runs
+        """Stop the process and return its exit code. Fails the test if it has to be killed."""
+        was_running = self.runs
         code = super().stop()
-        assert not ran or code != -signal.SIGKILL, f"{self} did not stop\n{self.log.read_text()[-2000:]}"
+        assert not was_running or code != -signal.SIGKILL, f"{self} did not stop\n{self.log.read_text()[-2000:]}"
         return code
 
 
@@ -119,12 +120,14 @@ async def connect(url: str, name: str = "test") -> MetaClient:
 
 
 def reach_through(port: int) -> None:
-    """A server of this user is also reached at this port of 127.0.0.1: commands are to show the same certificate there."""
+    """Make commands present this user's certificate at this port of 127.0.0.1 too, which forwards to one of the
+    user's servers.
+    """
     own_certificates.remember([f"127.0.0.1:{port}"], own_certificates.own_note())
 
 
 class Cluster:
-    """`nodes` are the processes of its servers, `mounts` those of its mounts, by their names."""
+    """A cluster of real processes. `nodes` and `mounts` map names to the processes of its servers and mounts."""
 
     def __init__(
         self,
@@ -138,9 +141,15 @@ class Cluster:
         learners: int = 0,
         groups: int = 1,
     ) -> None:
-        """`options`: of each server. `store`: of the volume; a directory in `home` without one. `env`: variables that mounts
-        need, such as the store's credentials. `plan`: where the nodes are, if not all on this machine's loopback. `learners`:
-        so many of the last nodes do not vote. `groups`: Raft groups; the ports of one more are free."""
+        """Prepare the cluster without starting it.
+
+        - `options` are passed to each server.
+        - `store` is the volume's object store; by default, a directory in `home`.
+        - `env` has variables that mounts need, such as the store's credentials.
+        - `plan` gives the nodes' addresses, if they are not all on this machine's loopback.
+        - The last `learners` nodes do not vote.
+        - `groups` is the number of Raft groups. If there are several, ports are reserved for one more.
+        """
         home.chmod(0o755)  # other users walk through it in the permission tests
         self.home = home
         self.learners = learners
@@ -154,22 +163,23 @@ class Cluster:
             else _one_server(home, groups_max)
         )
         self.env = {**os.environ, **(self.plan.client_env if self.founded else {}), **(env or {})}
-        # Sessions end soon; but among several nodes, one that was killed may take a while on a busy machine.
+        # Sessions should expire soon. With several nodes they get more time, because recovering from a killed node can be slow
+        # on a busy machine.
         self.options = ("--session-ttl", "20s" if self.founded else "10s", "--delete-delay", "0s", *options)
         self.nodes = {node.name: self.process(node) for node in self.plan.nodes}
         self.mounts: dict[str, Process] = {}
         self.client_network = ""  # the file of the network namespace of mounts and commands, if not the test's
-        self.mount_prefix: tuple[str, ...] = ()  # of the mounts that are started from now on; see jepsen/programs.py
-        self.mount_patch = ""  # the same; see Process
+        self.mount_prefix: tuple[str, ...] = ()  # applies to mounts started from now on; see jepsen/programs.py
+        self.mount_patch = ""  # applies to mounts started from now on; see Process
 
     def process(self, node: LocalNode) -> Process:
-        """That will run this node."""
-        where = () if self.founded else ("--listen", node.listen)
-        return Process(["server", "--data", self.plan.data(node), *where, *self.options], self.plan.log(node))
+        """Return an unstarted process for this node."""
+        listen_options = () if self.founded else ("--listen", node.listen)
+        return Process(["server", "--data", self.plan.data(node), *listen_options, *self.options], self.plan.log(node))
 
     @property
     def server(self) -> Process:
-        """The only one."""
+        """The server of a single-node cluster."""
         [server] = self.nodes.values()
         return server
 
@@ -187,10 +197,10 @@ class Cluster:
     def data(self, name: str = "n1") -> Path:
         return self.plan.directory / name
 
-    # -- begin and end ---------------------------------------------------------------------------------------------------------
+    # -- start and stop --------------------------------------------------------------------------------------------------------
 
     def start(self, *format_options: object) -> None:
-        """The servers, and the volume."""
+        """Start the servers, and create the volume."""
         if self.founded:
             self.found()
         else:
@@ -201,22 +211,22 @@ class Cluster:
         self.keelfs("format", self.url, "--store", self.store, "--trash-days", 0, *format_options)
 
     def start_mounted(self, *mount_options: object) -> Path:
-        """And one mount, at `mountpoint`."""
-        require("fuse")  # before the servers start in vain
+        """Start the servers, create the volume, and mount it at `mountpoint`."""
+        require("fuse")  # skip early, before any server starts
         self.start()
         return self.mount("mnt", *mount_options)
 
     def mirror(self, name: str, *options: object) -> Cluster:
-        """One server that follows this cluster, with its data in home/NAME. `server.start()` runs it."""
+        """Create a single-server mirror of this cluster in home/NAME. Call its `server.start()` to run it."""
         home = self.home / name
         home.mkdir()
-        made = Cluster(home, groups=self.groups)
-        words = ["--data", made.data(), "--name", "n1", "--listen", made.address]
+        mirror = Cluster(home, groups=self.groups)
+        words = ["--data", mirror.data(), "--name", "n1", "--listen", mirror.address]
         keelfs("mirror", "create", "--source", self.address, *words, *options)
-        return made
+        return mirror
 
     def found(self) -> None:
-        """Certificates and data of a cluster, whose nodes run on return."""
+        """Create the certificates and data directories of a new cluster, and start its nodes."""
         make_certificates(self.plan.certs, self.plan.nodes)
         self.remember_certificates()
         found_cluster(self.plan, self.nodes, self.connect, self.learners)
@@ -228,18 +238,20 @@ class Cluster:
         own_certificates.remember([address for node in self.plan.nodes for address in (node.listen, node.admin)], note)
 
     def start_nodes(self, names: Iterable[str] = ()) -> None:
-        """All, or these, at once."""
+        """Start the named nodes concurrently; by default, all nodes."""
         start_all([self.nodes[name] for name in names or self.nodes])
 
     def stop(self) -> None:
-        """All servers, politely."""
-        for number in (signal.SIGCONT, signal.SIGTERM):
+        """Stop all servers gracefully."""
+        for signal_number in (signal.SIGCONT, signal.SIGTERM):
             for node in self.nodes.values():
-                node.tell(number)
+                node.send_signal(signal_number)
         for node in self.nodes.values():
             node.stop()
         processes.end(
-            group_directory.lock(place) for node in self.plan.nodes for place in local_plan.group_servers(self.plan.data(node))
+            group_directory.lock(directory)
+            for node in self.plan.nodes
+            for directory in local_plan.group_servers(self.plan.data(node))
         )
 
     def group_pid(self, name: str, group: int) -> int | None:
@@ -247,15 +259,15 @@ class Cluster:
         return processes.holder(group_directory.lock(group_directory.path(self.data(name), group)))
 
     def freeze(self, name: str) -> None:
-        self.nodes[name].tell(signal.SIGSTOP)
+        self.nodes[name].send_signal(signal.SIGSTOP)
 
     def thaw(self, name: str) -> None:
-        self.nodes[name].tell(signal.SIGCONT)
+        self.nodes[name].send_signal(signal.SIGCONT)
 
     def kill(self, *names: str) -> None:
-        """SIGKILL, all at the same moment."""
+        """Send SIGKILL to all named nodes at once, and wait for them to exit."""
         for name in names:
-            self.nodes[name].tell(signal.SIGKILL)
+            self.nodes[name].send_signal(signal.SIGKILL)
         for name in names:
             self.nodes[name].wait()
 
@@ -269,7 +281,7 @@ class Cluster:
         for name in list(self.mounts):
             self.kill_mount(name)
             shutil.rmtree(self.home / f"{name}.cache", ignore_errors=True)
-        wait_for(lambda: not any(self.group_pid(*one) for one in groups), "the servers' end")
+        wait_for(lambda: not any(self.group_pid(*name_and_group) for name_and_group in groups), "the servers' end")
         for name in self.nodes:
             shutil.rmtree(self.data(name))
 
@@ -286,11 +298,11 @@ class Cluster:
 
     @property
     def mountpoint(self) -> Path:
-        """Of the mount that `start_mounted` makes."""
+        """The path at which `start_mounted` mounts the volume."""
         return self.home / "mnt"
 
     def mount(self, name: str, *options: object, url: str = "") -> Path:
-        """One more mount, on home/NAME; the path. `url`: of another volume, or another way to this one."""
+        """Start a mount at home/NAME, and return its path. `url` selects another volume, or another route to this one."""
         path = self.home / name
         path.mkdir(exist_ok=True)
         words = ["mount", url or self.url, path, "--cache-dir", f"{path}.cache", *options]
@@ -302,107 +314,116 @@ class Cluster:
         return path
 
     def unmount(self, name: str, exit_code: int = 0) -> None:
-        """Cleanly, waiting for the last upload."""
+        """Unmount cleanly, and wait for the last upload."""
         process = self.mounts[name]
-        done = keelfs("umount", self.home / name, check=not exit_code)
+        umount = keelfs("umount", self.home / name, check=not exit_code)
         del self.mounts[name]
-        assert (done.returncode, process.wait()) == (exit_code, exit_code), self.log(name)[-2000:]
+        assert (umount.returncode, process.wait()) == (exit_code, exit_code), self.log(name)[-2000:]
 
     def kill_mount(self, name: str) -> None:
-        """The client crashes; the dead mountpoint is taken away."""
+        """Kill a mount's process, and unmount the dead mountpoint."""
         process = self.mounts.pop(name)
-        process.tell(signal.SIGKILL)
-        # A thread that is telling the kernel to drop pages waits for their locks, and a page that is being read waits for this
-        # process: it cannot die before the connection is aborted, which a forced unmount does.
-        for how in ("-f", "-l"):
-            subprocess.run(["umount", how, self.home / name], check=False, capture_output=True)
+        process.send_signal(signal.SIGKILL)
+        # A thread that invalidates pages waits for their locks, and a page that is being read stays locked until this process
+        # answers. So the process cannot exit until a forced unmount aborts the connection.
+        for flag in ("-f", "-l"):
+            subprocess.run(["umount", flag, self.home / name], check=False, capture_output=True)
         process.wait()
 
-    # -- questions -------------------------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------------------
 
     def keelfs(self, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
-        """The command, with what it needs to reach the servers and the store."""
+        """Run the `keelfs` command with the environment and network that it needs to reach the servers and the store."""
         return keelfs(*arguments, check=check, env=self.env, network=self.client_network)
 
     def status(self) -> dict[str, Any]:
-        """What `keelfs status --json` says."""
-        found: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)["server"]
-        return found
+        """Return the `server` object of `keelfs status --json`."""
+        status: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)["server"]
+        return status
 
     def proxy_of(self, mount: str) -> str | None:
-        """The node that serves a mount for the leader; empty if the leader does; None if the leader has no stream of it."""
+        """Return the name of the node that proxies a mount.
+
+        Returns "" if the leader serves the mount directly, and None if the mount is not connected.
+        """
         with self.admin(self.leader()) as leader:
-            own = [one for one in leader.status().sessions if f":{self.home / mount} (" in one.client and one.connected]
-        return own[0].proxy if own else None
+            sessions = [
+                session
+                for session in leader.status().sessions
+                if f":{self.home / mount} (" in session.client and session.connected
+            ]
+        return sessions[0].proxy if sessions else None
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""
-        found: str | None = json.loads(self.keelfs("file", "info", path, "--json").stdout)["leased_to"]
-        return found
+        leaseholder: str | None = json.loads(self.keelfs("file", "info", path, "--json").stdout)["leased_to"]
+        return leaseholder
 
     def objects(self, pattern: str = "*") -> set[Path]:
-        """The files in a `file://` store, without the backups. By os.walk: directories go while it looks, for which Path.rglob
-        raises."""
-        walk = [one for one in os.walk(self.home / "objects") if "_backups" not in Path(one[0]).parts]
+        """Return the files in a `file://` store, without the backups.
+
+        This uses os.walk, because Path.rglob raises if a directory is removed during the scan.
+        """
+        walk = [listing for listing in os.walk(self.home / "objects") if "_backups" not in Path(listing[0]).parts]
         return {Path(folder, name) for folder, _, names in walk for name in fnmatch.filter(names, pattern)}
 
     def log(self, name: str) -> str:
-        """What a node or mount has said."""
+        """Return the log output of a node or mount."""
         return (self.home / f"{name}.log").read_text()
 
     def place(self, name: str) -> LocalNode:
         return next(node for node in self.plan.nodes if node.name == name)
 
     def connect(self, addresses: str | Sequence[str]) -> contextlib.AbstractContextManager[AdminClient]:
-        """Administration, at these addresses."""
+        """Open an admin client for these addresses."""
         return admin(addresses, timeout_s=20)
 
     def admin(self, name: str = "") -> contextlib.AbstractContextManager[AdminClient]:
-        """Administration of one node, or of the cluster."""
+        """Open an admin client for one node or, by default, for the whole cluster."""
         return self.connect(self.place(name).admin if name else self.plan.admin_addresses)
 
     def view(self) -> ClusterView | None:
-        """What every node says; None while none answers."""
+        """Return the status of every node, or None if no node answers."""
         try:
             return cluster_view.look(self.plan.admin_addresses, self.connect)
         except ClientError:
             return None
 
     def leader(self) -> str:
-        """By asking until one leads."""
-        found: list[str] = []
+        """Wait until there is a leader, and return its name."""
+        leaders: list[str] = []
 
-        def look() -> bool:
+        def has_leader() -> bool:
             view = self.view()
-            found[:] = [view.leader] if view is not None and view.leader else []
-            return bool(found)
+            leaders[:] = [view.leader] if view is not None and view.leader else []
+            return bool(leaders)
 
-        wait_for(look, "a leader")
-        return found[0]
+        wait_for(has_leader, "a leader")
+        return leaders[0]
 
     def healthy(self) -> None:
-        """Wait until the cluster has no problem. A failure names those that it still has."""
+        """Wait until the cluster is healthy. On a timeout, the error lists the remaining problems."""
 
         def verdict() -> HealthVerdict | None:
             return None if (view := self.view()) is None else judge(view)
 
         try:
-            wait_for(lambda: (found := verdict()) and found.level is Level.OK, "a healthy cluster", 2 * DEADLINE_S)
+            wait_for(lambda: (health := verdict()) and health.level is Level.OK, "a healthy cluster", 2 * DEADLINE_S)
         except AssertionError as error:
             error.add_note(str(verdict() or "no node answers"))
             raise
 
     def same_state(self) -> None:
-        """All nodes work, and have the same state at one index."""
+        """Wait until the cluster is healthy, and assert that all nodes have the same state at the same index."""
         self.healthy()
         with self.admin(self.leader()) as leader:
-            found = state_comparison.compare(leader, DEADLINE_S, self.connect)
-        assert found.complete, found
-        assert found.equal, found
+            comparison = state_comparison.compare(leader, DEADLINE_S, self.connect)
+        assert comparison.complete, comparison
+        assert comparison.equal, comparison
 
 
 def _one_server(home: Path, groups: int) -> LocalPlan:
-    """As users start it, without a node's settings."""
+    """Return the plan of a standalone server as users start it, without node settings."""
     [port] = free_ports(1, 3 * groups)
     return LocalPlan(home, (LocalNode("n1", f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", ""),))
 
@@ -418,12 +439,13 @@ def frozen(pid: int | None) -> Iterator[None]:
 
 
 def answer(cluster: Cluster, verb: str, *arguments: object) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.keelfs(verb, *arguments, "--json").stdout)
-    return found
+    """Run a `keelfs` command with --json, and return its parsed output."""
+    output: dict[str, Any] = json.loads(cluster.keelfs(verb, *arguments, "--json").stdout)
+    return output
 
 
 def authority_in(directory):
-    """A copy of this user's CA, which other tests share."""
+    """Copy this user's CA, which other tests share, into a new directory."""
     directory.mkdir()
     for name in ("ca.crt", "ca.key"):
         shutil.copy(own_certificates.authority() / name, directory)

@@ -2,8 +2,8 @@
 
     python -m tests.kit.real.crash_load FOLDER JOURNALS SEED THREADS
 
-Each thread works in a folder of its own, so that its journal alone says what must be there. It ends at the first call that
-fails, or that shows other bytes than it wrote; the process ends on SIGTERM, with 0 if nothing failed.
+Each thread has its own folder, so its journal alone determines what must be there. A thread stops at the first call that fails
+or returns wrong bytes. The process exits on SIGTERM, with 0 if nothing failed.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _SIZE_WEIGHTS = (2, 4, 8, 8, 6, 4, 4, 6, 3, 3, 2, 1)
 
 
 class WrongBytes(Exception):
-    """A read gave something else than what was written."""
+    """A read returned other data than was written."""
 
 
 class Worker:
-    """One thread. `stop` is looked at between calls."""
+    """One thread of the load. It checks `stop` between scenarios."""
 
     def __init__(self, folder: Path, journal: Path, seed: str, stop: threading.Event) -> None:
         self._folder = folder
@@ -40,7 +40,7 @@ class Worker:
         self._rng = random.Random(seed)
         self._stop = stop
         self._tree = Tree()
-        self._numbers = 0
+        self._last_number = 0
         self.failed = False
 
     def run(self) -> None:
@@ -49,195 +49,195 @@ class Worker:
             while not self._stop.is_set():
                 self._rng.choices(_SCENARIOS, _WEIGHTS)[0](self)
         except OSError as error:
-            self._note({"errno": error.errno})
+            self._record({"errno": error.errno})
             self.failed = True
         except WrongBytes as error:
-            self._note({"wrong": str(error)})
+            self._record({"wrong": str(error)})
             self.failed = True
         finally:
             os.close(self._journal)
 
     # calls
 
-    def _note(self, record: dict[str, Any]) -> None:
+    def _record(self, record: dict[str, Any]) -> None:
         os.write(self._journal, json.dumps(record).encode() + b"\n")
 
     @contextmanager
     def _call(self, op: str, **arguments: Any) -> Iterator[None]:
         call = {"op": op, **arguments}
-        self._note(call)
+        self._record(call)
         yield
-        self._note({"ok": 1})
+        self._record({"ok": 1})
         self._tree.apply(call)
 
-    def _at(self, path: str) -> str:
+    def _full_path(self, path: str) -> str:
         return f"{self._folder}/{path}"
 
-    def _number(self) -> int:
-        self._numbers += 1
-        return self._numbers
+    def _next_number(self) -> int:
+        self._last_number += 1
+        return self._last_number
 
     def _create(self, path: str, mode: int = 0o644) -> int:
-        with self._call("create", path=path, mode=mode, fd=(number := self._number())):
-            fd = os.open(self._at(path), os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
-        self._fds = {number: fd}
-        return number
+        with self._call("create", path=path, mode=mode, fd=(handle := self._next_number())):
+            fd = os.open(self._full_path(path), os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
+        self._fds = {handle: fd}
+        return handle
 
     def _open(self, path: str, flags: int = os.O_RDWR) -> int:
-        with self._call("open", path=path, fd=(number := self._number())):
-            fd = os.open(self._at(path), flags)
-        self._fds = {number: fd}
-        return number
+        with self._call("open", path=path, fd=(handle := self._next_number())):
+            fd = os.open(self._full_path(path), flags)
+        self._fds = {handle: fd}
+        return handle
 
-    def _write(self, number: int, at: int | None = None, *, append: bool = False) -> None:
+    def _write(self, handle: int, offset: int | None = None, *, append: bool = False) -> None:
         """One write of a random size: at an offset, or at the end."""
         size = self._rng.choices(_SIZES, _SIZE_WEIGHTS)[0]
-        if at is None:
-            at = len(self._tree.open_files[number].now())
-        tag = f"{self._seed}:{self._number()}"
-        data, fd = content(tag, size), self._fds[number]
-        with self._call("write", fd=number, at=at, size=size, tag=tag):
-            wrote = os.write(fd, data) if append else os.pwrite(fd, data, at)
-        if wrote != size:
-            raise WrongBytes(f"a write of {size} bytes took {wrote}")
+        if offset is None:
+            offset = len(self._tree.open_files[handle].now())
+        tag = f"{self._seed}:{self._next_number()}"
+        data, fd = content(tag, size), self._fds[handle]
+        with self._call("write", fd=handle, at=offset, size=size, tag=tag):
+            bytes_written = os.write(fd, data) if append else os.pwrite(fd, data, offset)
+        if bytes_written != size:
+            raise WrongBytes(f"a write of {size} bytes took {bytes_written}")
 
-    def _sync(self, number: int) -> None:
-        with self._call("sync", fd=number):
-            os.fsync(self._fds[number])
+    def _sync(self, handle: int) -> None:
+        with self._call("sync", fd=handle):
+            os.fsync(self._fds[handle])
 
-    def _close(self, number: int) -> None:
-        with self._call("close", fd=number):
-            os.close(self._fds.pop(number))
+    def _close(self, handle: int) -> None:
+        with self._call("close", fd=handle):
+            os.close(self._fds.pop(handle))
 
     # choices
 
-    def _some(self, kind: int) -> str | None:
-        found = [path for path, node in self._tree.walk() if node.kind == kind]
-        return self._rng.choice(found) if found else None
+    def _random_path(self, kind: int) -> str | None:
+        paths = [path for path, node in self._tree.walk() if node.kind == kind]
+        return self._rng.choice(paths) if paths else None
 
-    def _fresh(self) -> str:
+    def _new_path(self) -> str:
         folders = ["", *(path for path, node in self._tree.walk() if node.kind == stat.S_IFDIR and path.count("/") < 3)]
         folder = self._rng.choice(folders)
-        name = f"n{self._number()}"
+        name = f"n{self._next_number()}"
         return f"{folder}/{name}" if folder else name
 
     # scenarios
 
     def create_and_close(self) -> None:
-        number = self._create(self._fresh(), self._rng.choice((0o644, 0o600, 0o751)))
+        handle = self._create(self._new_path(), self._rng.choice((0o644, 0o600, 0o751)))
         if self._rng.random() < 0.7:
-            self._write(number)
-        self._close(number)
+            self._write(handle)
+        self._close(handle)
 
     def create_and_sync(self) -> None:
-        number = self._create(self._fresh())
+        handle = self._create(self._new_path())
         for _ in range(self._rng.randint(1, 4)):
-            self._write(number)
+            self._write(handle)
             if self._rng.random() < 0.5:
-                self._sync(number)
-        self._close(number)
+                self._sync(handle)
+        self._close(handle)
 
     def append(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
-            number = self._open(path, os.O_WRONLY | os.O_APPEND)
-            self._write(number, append=True)
-            self._sync(number)
-            self._close(number)
+        if (path := self._random_path(stat.S_IFREG)) is not None:
+            handle = self._open(path, os.O_WRONLY | os.O_APPEND)
+            self._write(handle, append=True)
+            self._sync(handle)
+            self._close(handle)
 
     def overwrite(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
-            number = self._open(path)
-            size = len(self._tree.open_files[number].now())
-            self._write(number, self._rng.randint(0, size + 5000))
+        if (path := self._random_path(stat.S_IFREG)) is not None:
+            handle = self._open(path)
+            size = len(self._tree.open_files[handle].now())
+            self._write(handle, self._rng.randint(0, size + 5000))
             if self._rng.random() < 0.5:
-                self._sync(number)
-            self._close(number)
+                self._sync(handle)
+            self._close(handle)
 
     def unlink_open(self) -> None:
         """A file without a name stays readable and writable, whatever happens to the server meanwhile."""
-        number = self._create(path := self._fresh())
-        self._write(number)
+        handle = self._create(path := self._new_path())
+        self._write(handle)
         if self._rng.random() < 0.5:
-            self._sync(number)
+            self._sync(handle)
         with self._call("unlink", path=path):
-            os.unlink(self._at(path))
-        self._write(number)
-        self._sync(number)
-        wanted = self._tree.open_files[number].now()
-        if os.pread(self._fds[number], len(wanted) + 1, 0) != wanted:
+            os.unlink(self._full_path(path))
+        self._write(handle)
+        self._sync(handle)
+        expected = self._tree.open_files[handle].now()
+        if os.pread(self._fds[handle], len(expected) + 1, 0) != expected:
             raise WrongBytes(f"{path}, which has lost its name")
-        self._close(number)
+        self._close(handle)
 
     def mkdir(self) -> None:
-        with self._call("mkdir", path=(path := self._fresh()), mode=0o755):
-            os.mkdir(self._at(path), 0o755)
+        with self._call("mkdir", path=(path := self._new_path()), mode=0o755):
+            os.mkdir(self._full_path(path), 0o755)
 
     def rmdir(self) -> None:
         empty = [path for path, node in self._tree.walk() if node.kind == stat.S_IFDIR and not node.children]
         if empty:
             with self._call("rmdir", path=(path := self._rng.choice(empty))):
-                os.rmdir(self._at(path))
+                os.rmdir(self._full_path(path))
 
     def unlink(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
+        if (path := self._random_path(stat.S_IFREG)) is not None:
             with self._call("unlink", path=path):
-                os.unlink(self._at(path))
+                os.unlink(self._full_path(path))
 
     def rename(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
-            target = self._some(stat.S_IFREG) if self._rng.random() < 0.3 else self._fresh()
+        if (path := self._random_path(stat.S_IFREG)) is not None:
+            target = self._random_path(stat.S_IFREG) if self._rng.random() < 0.3 else self._new_path()
             if target is not None and self._tree.find(path) is not self._existing(target):
                 with self._call("rename", path=path, to=target):
-                    os.rename(self._at(path), self._at(target))
+                    os.rename(self._full_path(path), self._full_path(target))
 
     def rename_directory(self) -> None:
-        if (path := self._some(stat.S_IFDIR)) is not None:
-            target = self._fresh()
+        if (path := self._random_path(stat.S_IFDIR)) is not None:
+            target = self._new_path()
             if not target.startswith(f"{path}/"):
                 with self._call("rename", path=path, to=target):
-                    os.rename(self._at(path), self._at(target))
+                    os.rename(self._full_path(path), self._full_path(target))
 
     def _existing(self, path: str) -> Node | None:
         folder, name = self._tree.parent(path)
         return folder.children.get(name)
 
     def link(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
-            with self._call("link", path=path, to=(target := self._fresh())):
-                os.link(self._at(path), self._at(target))
+        if (path := self._random_path(stat.S_IFREG)) is not None:
+            with self._call("link", path=path, to=(target := self._new_path())):
+                os.link(self._full_path(path), self._full_path(target))
 
     def symlink(self) -> None:
-        with self._call("symlink", path=(path := self._fresh()), to=(target := f"to/{self._number()}")):
-            os.symlink(target, self._at(path))
+        with self._call("symlink", path=(path := self._new_path()), to=(target := f"to/{self._next_number()}")):
+            os.symlink(target, self._full_path(path))
 
     def chmod(self) -> None:
-        if (path := self._some(self._rng.choice((stat.S_IFREG, stat.S_IFDIR)))) is not None:
+        if (path := self._random_path(self._rng.choice((stat.S_IFREG, stat.S_IFDIR)))) is not None:
             mode = self._rng.choice((0o644, 0o700, 0o755, 0o711))
             with self._call("chmod", path=path, mode=mode):
-                os.chmod(self._at(path), mode)
+                os.chmod(self._full_path(path), mode)
 
     def utime(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
+        if (path := self._random_path(stat.S_IFREG)) is not None:
             when_ns = self._rng.randrange(10**18)
             with self._call("utime", path=path, mtime_ns=when_ns):
-                os.utime(self._at(path), ns=(when_ns, when_ns))
+                os.utime(self._full_path(path), ns=(when_ns, when_ns))
 
     def truncate(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
+        if (path := self._random_path(stat.S_IFREG)) is not None:
             size = self._rng.choice((0, 10, 4096, 5000, 100_000))
             with self._call("truncate", path=path, size=size):
-                os.truncate(self._at(path), size)
+                os.truncate(self._full_path(path), size)
 
     def read(self) -> None:
-        if (path := self._some(stat.S_IFREG)) is not None:
-            wanted = self._tree.find(path).now()
-            with open(self._at(path), "rb", buffering=0) as file:
-                if file.read(len(wanted) + 1) != wanted:
+        if (path := self._random_path(stat.S_IFREG)) is not None:
+            expected = self._tree.find(path).now()
+            with open(self._full_path(path), "rb", buffering=0) as file:
+                if file.read(len(expected) + 1) != expected:
                     raise WrongBytes(f"{path} is not what was written")
 
     def list(self) -> None:
-        path = self._some(stat.S_IFDIR) or ""
-        if sorted(os.listdir(self._at(path))) != sorted(self._tree.find(path).children):
+        path = self._random_path(stat.S_IFDIR) or ""
+        if sorted(os.listdir(self._full_path(path))) != sorted(self._tree.find(path).children):
             raise WrongBytes(f"the listing of {path!r}")
 
 
@@ -265,18 +265,18 @@ _WEIGHTS = [weight for _, weight in _MIX]
 
 
 def main(folder: Path, journals: Path, seed: str, threads: int) -> int:
-    """Run the threads; see the module's text."""
+    """Run the threads; see the module's docstring."""
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     workers = []
     for number in range(threads):
-        own = folder / f"t{number}"
-        own.mkdir()
-        workers.append(Worker(own, journals / f"t{number}", f"{seed}/{number}", stop))
-    running = [threading.Thread(target=worker.run) for worker in workers]
-    for thread in running:
+        thread_folder = folder / f"t{number}"
+        thread_folder.mkdir()
+        workers.append(Worker(thread_folder, journals / f"t{number}", f"{seed}/{number}", stop))
+    worker_threads = [threading.Thread(target=worker.run) for worker in workers]
+    for thread in worker_threads:
         thread.start()
-    for thread in running:
+    for thread in worker_threads:
         thread.join()
     return 1 if any(worker.failed for worker in workers) else 0
 

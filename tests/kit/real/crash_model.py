@@ -1,10 +1,10 @@
 """The expected content of a file tree after crashes, computed from a journal of the calls made on it.
 
-A journal holds one line per call before it is made and one after it returned, so that of a journal that stops anywhere it is
-known what was acknowledged, and which single call may or may not have happened. Rules:
- - Metadata calls count from the moment they return.
- - Bytes count from the return of fsync or close. Bytes written after that are `pending`: a crash of the client may keep any
-   number of these writes, in their order, and of the last kept one (an append) the beginning.
+A journal has one line before each call and one after it has returned. So wherever a journal stops, it shows which calls were
+acknowledged, and which single call may or may not have happened. Rules:
+ - Metadata calls are durable as soon as they return.
+ - Bytes are durable once fsync or close returns. Bytes written after that are `pending`: a crash of the client may keep any
+   number of these writes, in their order, and may keep only a prefix of the last one if it is an append.
 
 The load that makes the calls and the check after it both apply these rules to a `Tree`, so they cannot disagree about them.
 """
@@ -49,19 +49,19 @@ class Node:
     def settle(self) -> None:
         self.data, self.pending = self.now(), []
 
-    def may_be(self, found: bytes, *, lost: bool) -> bool:
-        """Whether these bytes are right, after a crash of the client if `lost`."""
+    def may_be(self, actual: bytes, *, lost: bool) -> bool:
+        """Return whether the file may contain `actual`. If `lost`, the client has crashed and may have lost pending writes."""
         if not lost:
-            return found == self.now()
+            return actual == self.now()
         data = self.data
         for offset, piece in self.pending:
-            if found == data:
+            if actual == data:
                 return True
             whole = patched(data, offset, piece)
-            if offset == len(data) < len(found) < len(whole) and found == whole[: len(found)]:
+            if offset == len(data) < len(actual) < len(whole) and actual == whole[: len(actual)]:
                 return True
             data = whole
-        return found == data
+        return actual == data
 
 
 def patched(data: bytes, offset: int, piece: bytes) -> bytes:
@@ -80,7 +80,9 @@ def new_directory(mode: int = 0o755) -> Node:
 
 
 class Tree:
-    """The directory of one thread of the load. `open_files` are by number, as they may have lost their names."""
+    """The model of one load thread's directory. `open_files` is keyed by handle, because an open file may have been
+    unlinked.
+    """
 
     def __init__(self) -> None:
         self.root = new_directory()
@@ -102,12 +104,12 @@ class Tree:
         while todo:
             path, node = todo.pop()
             for name, child in sorted(node.children.items()):
-                below = f"{path}/{name}" if path else name
-                yield below, child
-                todo.append((below, child))
+                child_path = f"{path}/{name}" if path else name
+                yield child_path, child
+                todo.append((child_path, child))
 
     def apply(self, call: dict[str, Any]) -> None:
-        """The effect of a call that succeeded."""
+        """Apply the effect of a successful call."""
         _EFFECTS[call["op"]](self, call)
 
     # effects, one per kind of call
@@ -189,7 +191,7 @@ _EFFECTS = {
 
 
 class Journal(NamedTuple):
-    """A journal, read: the tree as acknowledged, the call under way when it stopped, and what failed."""
+    """A replayed journal: the acknowledged tree, the call that was in progress at its end, and the failures."""
 
     tree: Tree
     under_way: dict[str, Any] | None
@@ -200,24 +202,24 @@ class Journal(NamedTuple):
 def read_journal(path: Path) -> Journal:
     """Replay a thread's journal."""
     tree, failures, calls = Tree(), [], 0
-    asked: dict[str, Any] | None = None
+    pending_call: dict[str, Any] | None = None
     for line in path.read_text().splitlines():
         record = json.loads(line)
         if "op" in record:
-            asked = record
+            pending_call = record
         elif "wrong" in record:
             failures.append(record["wrong"])
         elif "errno" in record:
-            failures.append(f"{os.strerror(record['errno'])}: {asked}")
+            failures.append(f"{os.strerror(record['errno'])}: {pending_call}")
         else:
-            assert asked is not None
-            tree.apply(asked)
-            asked, calls = None, calls + 1
-    return Journal(tree, asked, failures, calls)
+            assert pending_call is not None
+            tree.apply(pending_call)
+            pending_call, calls = None, calls + 1
+    return Journal(tree, pending_call, failures, calls)
 
 
-class Seen(NamedTuple):
-    """One name of a real tree."""
+class ObservedEntry(NamedTuple):
+    """The attributes and contents of one path in a real tree."""
 
     kind: int
     mode: int
@@ -227,9 +229,9 @@ class Seen(NamedTuple):
     data: bytes  # of a file, or of a symbolic link's target
 
 
-def look(folder: Path) -> dict[str, Seen]:
-    """Everything below a real directory."""
-    found: dict[str, Seen] = {}
+def scan_tree(folder: Path) -> dict[str, ObservedEntry]:
+    """Read everything below a real directory, and return it by relative path."""
+    entries: dict[str, ObservedEntry] = {}
     for base, folders, files in os.walk(folder):
         for name in (*folders, *files):
             path = f"{base}/{name}"
@@ -242,44 +244,46 @@ def look(folder: Path) -> dict[str, Seen]:
             elif stat.S_ISLNK(info.st_mode):
                 data = os.fsencode(os.readlink(path))
             kind, mode = stat.S_IFMT(info.st_mode), stat.S_IMODE(info.st_mode)
-            found[os.path.relpath(path, folder)] = Seen(kind, mode, info.st_ino, info.st_nlink, info.st_mtime_ns, data)
-    return found
+            entries[os.path.relpath(path, folder)] = ObservedEntry(
+                kind, mode, info.st_ino, info.st_nlink, info.st_mtime_ns, data
+            )
+    return entries
 
 
-def differences(tree: Tree, found: dict[str, Seen], *, lost: bool) -> list[str]:
-    """How a real tree differs from what it must be."""
-    wanted = dict(tree.walk())
-    wrong = [f"missing: {path}" for path in wanted.keys() - found.keys()]
-    wrong += [f"should not exist: {path}" for path in found.keys() - wanted.keys()]
+def differences(tree: Tree, actual: dict[str, ObservedEntry], *, lost: bool) -> list[str]:
+    """List the differences between a real tree and the model."""
+    expected = dict(tree.walk())
+    problems = [f"missing: {path}" for path in expected.keys() - actual.keys()]
+    problems += [f"should not exist: {path}" for path in actual.keys() - expected.keys()]
     inodes: dict[int, int] = {}
-    for path in sorted(wanted.keys() & found.keys()):
-        node, seen = wanted[path], found[path]
-        if (node.kind, node.mode, node.nlink) != (seen.kind, seen.mode, seen.nlink):
-            wrong.append(f"{path}: kind, mode, nlink {seen[:2], seen.nlink} instead of {node.kind, node.mode, node.nlink}")
-        if node.mtime_ns is not None and node.mtime_ns != seen.mtime_ns:
-            wrong.append(f"{path}: mtime {seen.mtime_ns} instead of {node.mtime_ns}")
-        if inodes.setdefault(id(node), seen.ino) != seen.ino:
-            wrong.append(f"{path}: is not the same inode under all of its names")
-        if node.kind == stat.S_IFLNK and seen.data != node.target.encode():
-            wrong.append(f"{path}: leads to {seen.data!r}")
-        if node.kind == stat.S_IFREG and not node.may_be(seen.data, lost=lost):
-            wrong.append(f"{path}: {_how(node, seen.data)}")
-    return wrong
+    for path in sorted(expected.keys() & actual.keys()):
+        node, entry = expected[path], actual[path]
+        if (node.kind, node.mode, node.nlink) != (entry.kind, entry.mode, entry.nlink):
+            problems.append(f"{path}: kind, mode, nlink {entry[:2], entry.nlink} instead of {node.kind, node.mode, node.nlink}")
+        if node.mtime_ns is not None and node.mtime_ns != entry.mtime_ns:
+            problems.append(f"{path}: mtime {entry.mtime_ns} instead of {node.mtime_ns}")
+        if inodes.setdefault(id(node), entry.ino) != entry.ino:
+            problems.append(f"{path}: is not the same inode under all of its names")
+        if node.kind == stat.S_IFLNK and entry.data != node.target.encode():
+            problems.append(f"{path}: leads to {entry.data!r}")
+        if node.kind == stat.S_IFREG and not node.may_be(entry.data, lost=lost):
+            problems.append(f"{path}: {_describe_mismatch(node, entry.data)}")
+    return problems
 
 
-def _how(node: Node, found: bytes) -> str:
+def _describe_mismatch(node: Node, actual: bytes) -> str:
     now = node.now()
-    at = next((n for n, (a, b) in enumerate(zip(found, now, strict=False)) if a != b), min(len(found), len(now)))
-    return f"{len(found)} bytes, durable {len(node.data)}, written {len(now)}, first difference from the latter at {at}"
+    offset = next((n for n, (a, b) in enumerate(zip(actual, now, strict=False)) if a != b), min(len(actual), len(now)))
+    return f"{len(actual)} bytes, durable {len(node.data)}, written {len(now)}, first difference from the latter at {offset}"
 
 
-def check(journal: Path, found: dict[str, Seen], *, lost: bool) -> list[str]:
-    """How a real tree differs from what its journal allows. The call under way may have happened or not."""
-    read = read_journal(journal)
-    wrong = differences(read.tree, found, lost=lost)
-    if wrong and read.under_way is not None:
-        # A second reading, so that the call is applied to a tree of its own.
+def check(journal: Path, actual: dict[str, ObservedEntry], *, lost: bool) -> list[str]:
+    """List the differences between a real tree and its journal. The call in progress may or may not have happened."""
+    replayed = read_journal(journal)
+    problems = differences(replayed.tree, actual, lost=lost)
+    if problems and replayed.under_way is not None:
+        # Replay the journal again, so that the call is applied to a separate tree.
         other = read_journal(journal).tree
-        other.apply(read.under_way)
-        wrong = min(wrong, differences(other, found, lost=lost), key=len)
-    return [f"{journal.name} after {read.calls} calls, then {read.under_way}: {one}" for one in wrong]
+        other.apply(replayed.under_way)
+        problems = min(problems, differences(other, actual, lost=lost), key=len)
+    return [f"{journal.name} after {replayed.calls} calls, then {replayed.under_way}: {problem}" for problem in problems]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from jepsen.programs import ProgramError
 from tests.kit.real.cluster import VOLUME, Cluster, reach_through
-from tests.kit.real.crash_model import Seen, check, look, read_journal
+from tests.kit.real.crash_model import ObservedEntry, check, read_journal, scan_tree
 from tests.kit.real.offline import violations
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
@@ -34,24 +34,26 @@ class Load:
         return sum(path.read_bytes().count(b"\n") for path in self.journals.iterdir())
 
     def wait_for_calls(self, more: int) -> None:
-        """Until so many more lines are in the journals."""
-        wanted = self.calls() + more
-        wait_for(lambda: self.calls() >= wanted or self.process.poll() is not None, f"{more} more calls of the load")
+        """Wait until the journals have grown by `more` lines, or the load has exited."""
+        target = self.calls() + more
+        wait_for(lambda: self.calls() >= target or self.process.poll() is not None, f"{more} more calls of the load")
 
     def failures(self) -> list[str]:
         return [failure for path in self.journals.iterdir() for failure in read_journal(path).failures]
 
-    def verify(self, looks: dict[Path, dict[str, Seen]], *, lost: bool) -> None:
-        """Compare the files with the journals. `looks` gets what was found. `lost`: see crash_model.check."""
-        wrong = []
+    def verify(self, scans: dict[Path, dict[str, ObservedEntry]], *, lost: bool) -> None:
+        """Compare the files with the journals, and store each scanned tree in `scans`. Set `lost` after a crash of
+        the client.
+        """
+        problems = []
         for journal in sorted(self.journals.iterdir()):
             folder = self.folder / journal.name
-            found = looks[folder] = look(folder)
-            wrong += check(journal, found, lost=lost)
-        assert not wrong, "\n".join(wrong)
+            tree = scans[folder] = scan_tree(folder)
+            problems += check(journal, tree, lost=lost)
+        assert not problems, "\n".join(problems)
 
     def stop(self) -> None:
-        """Politely."""
+        """Stop the load gracefully."""
         self.process.terminate()
         self.process.wait(DEADLINE_S)
 
@@ -62,7 +64,7 @@ class Load:
 
 
 class Rounds:
-    """A cluster, loads one after the other, and what was found of each of them."""
+    """Runs loads on a cluster one after another, and remembers the tree that each has left."""
 
     def __init__(self, cluster: Cluster, proxy: Proxy, seed: int) -> None:
         self._cluster = cluster
@@ -71,12 +73,12 @@ class Rounds:
         self._url = f"keel://127.0.0.1:{proxy.port}/{VOLUME}"
         self._rng = random.Random(seed)
         self._seed = seed
-        self._lives = 0
-        self._looks: dict[Path, dict[str, Seen]] = {}
+        self._rounds = 0
+        self._scans: dict[Path, dict[str, ObservedEntry]] = {}
         self.kills = 0
 
     def mount(self) -> None:
-        """Over a line on which answers can be lost. Where the store is away a mount says so, and its caller tries again."""
+        """Mount through the proxy, which can drop answers. Retries while the mount reports that the store is unavailable."""
 
         def mounted() -> bool:
             try:
@@ -90,22 +92,25 @@ class Rounds:
         wait_for(mounted, "a mount")
 
     def life(self) -> None:
-        """One load: some kills of the server, which it must not notice, then an end."""
-        self._lives += 1
-        load = Load(self._cluster.mountpoint, self._cluster.home, f"{self._seed}/{self._lives}")
+        """Run one round of load, and verify the files.
+
+        The server is killed a few times, which the load must not notice. Then the load stops cleanly, or its mount is killed.
+        """
+        self._rounds += 1
+        load = Load(self._cluster.mountpoint, self._cluster.home, f"{self._seed}/{self._rounds}")
         try:
             for _ in range(self._rng.choice((1, 1, 2, 3))):
                 self._wait(load)
                 self._kill_server()
             self._wait(load)
             assert load.process.poll() is None, f"the load noticed a kill of the server: {load.failures()}"
-            lost = self._rng.choice((self._end_well, self._kill_client, self._kill_client, self._kill_both))(load)
-            load.verify(self._looks, lost=lost)
+            lost = self._rng.choice((self._stop_cleanly, self._kill_client, self._kill_client, self._kill_both))(load)
+            load.verify(self._scans, lost=lost)
         finally:
             load.abandon()
 
     def _wait(self, load: Load) -> None:
-        """Some calls, and then a moment more, so that the kill falls anywhere between two of them."""
+        """Wait for some calls and then for a random delay, so that the kill can hit at any point."""
         load.wait_for_calls(self._rng.choice((20, 100, 300, 700)))
         let_pass(self._rng.uniform(0, 0.03), "the kill falls anywhere")
 
@@ -114,14 +119,16 @@ class Rounds:
         self._lose_answers()
         self._cluster.server.kill()
         self._proxy.muted = False
-        if self._rng.random() < 0.2:  # and again, before anybody is back
+        if self._rng.random() < 0.2:  # kill it again before the client has reconnected
             self._cluster.server.start()
             self._cluster.server.kill()
         self._cluster.server.start()
 
     def _lose_answers(self) -> None:
-        """Most of the time the server executes a little more than it can tell, and is asked for it again after its restart;
-        sometimes the line is cut in the same way before, and the same server is asked again."""
+        """Usually drop the server's answers for a moment, so that the client resends applied changes after the restart.
+
+        Sometimes also cut the connection, so that the client resends them to the same server process.
+        """
         if self._rng.random() < 0.7:
             self._proxy.muted = True
             let_pass(self._rng.uniform(0.002, 0.03), "answers are lost")
@@ -131,7 +138,7 @@ class Rounds:
                 self._proxy.on()
                 let_pass(self._rng.uniform(0.1, 0.5), "the client asks again")
 
-    def _end_well(self, load: Load) -> bool:
+    def _stop_cleanly(self, load: Load) -> bool:
         load.stop()
         assert not load.failures()
         return False
@@ -153,16 +160,16 @@ class Rounds:
         return True
 
     def finish(self) -> None:
-        """Once more, cold: nothing has changed since it was looked at; and the state is sound."""
+        """Restart everything, and check that no tree has changed since it was verified and that the state is sound."""
         cluster = self._cluster
         cluster.unmount("mnt")
         cluster.server.kill()
         assert violations(cluster.home / "n1") == []
         cluster.server.start()
         cluster.mount("mnt")
-        for folder, before in self._looks.items():
-            assert look(folder) == before, folder
-        # Dead clients' sessions end; what they held open without a name goes with them.
+        for folder, before in self._scans.items():
+            assert scan_tree(folder) == before, folder
+        # When the sessions of dead clients expire, the unlinked files that they held open are freed.
         wait_for(lambda: cluster.status()["orphans"] == 0, "the orphans of dead clients to be reaped")
         cluster.unmount("mnt")
         assert cluster.server.stop() == 0

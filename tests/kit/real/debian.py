@@ -9,9 +9,9 @@ from pathlib import Path
 
 def run(*command: str | Path, cwd: Path | None = None, stdin: str = "") -> str:
     """The output of a program that must succeed."""
-    done = subprocess.run(command, cwd=cwd, input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}"
-    return done.stdout
+    process = subprocess.run(command, cwd=cwd, input=stdin, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, f"{' '.join(map(str, command))} failed:\n{process.stdout}{process.stderr}"
+    return process.stdout
 
 
 def unpack(packages: tuple[str, ...], into: Path) -> None:

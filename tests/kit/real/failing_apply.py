@@ -1,8 +1,7 @@
-"""`keelfs` in which one operation fails while it is applied, on every node alike: the `patch` of a Process
-(tests/kit/real/cluster.py).
+"""A `Process.patch` (tests/kit/real/cluster.py) that makes two operations fail on every node while they are applied.
 
-What fails, when its writes are done already, is the making of a file that is called `poison`, which its volume pays for, and a
-repair of POISON, which no volume owns.
+Both fail after they have made their writes. One is the creation of a file named `poison`, which affects only its volume. The
+other is a repair of the key POISON, which belongs to no volume.
 """
 
 from __future__ import annotations
@@ -29,4 +28,4 @@ def make_fail(kind: type, is_poison: Callable[[Any], bool]) -> None:
 
 def patch() -> None:
     make_fail(entry.Create, lambda op: op.name == b"poison")
-    make_fail(entry.Repair, lambda op: POISON in {one.key for one in op.changes})
+    make_fail(entry.Repair, lambda op: POISON in {change.key for change in op.changes})

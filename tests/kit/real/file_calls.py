@@ -24,17 +24,17 @@ _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c
 
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
-    """fallocate(2); OSError."""
+    """Call fallocate(2). Raises OSError if it fails."""
     _check(_libc.fallocate(fd, mode, offset, length))
 
 
 def name_file(fd: int, path: Path) -> None:
-    """linkat(2) by way of /proc/self/fd: a name for an open file."""
+    """Give an open file a name, with linkat(2) through /proc/self/fd."""
     _check(_libc.linkat(_AT_FDCWD, b"/proc/self/fd/%d" % fd, _AT_FDCWD, os.fsencode(path), _AT_SYMLINK_FOLLOW))
 
 
 def rename(old: Path, new: Path, flags: int) -> None:
-    """renameat2(2); OSError."""
+    """Call renameat2(2). Raises OSError if it fails."""
     _check(_libc.renameat2(_AT_FDCWD, os.fsencode(old), _AT_FDCWD, os.fsencode(new), flags))
 
 

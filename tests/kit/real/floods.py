@@ -17,24 +17,24 @@ from keelfs.client.lease.demand import QUIET_S
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.waiting import DEADLINE_S, let_pass
 
-_KEPT: Final = 40  # files of each mount
+_FILES_PER_MOUNT: Final = 40
 _CLAIM_EVERY: Final = 25
 
 
 def _contents(name: str) -> bytes:
-    """Inline or packed, by the name."""
+    """Return the contents for a file name. Depending on the name, they are small enough to be inline, or they are packed."""
     return name.encode() * (2000 if name.endswith("7") else 3)
 
 
 class Flood:
-    """A new directory at `path` in the volume. `views`: where each mount shows it."""
+    """A load on a new directory at `path` in the volume. `views` has the directory's path on each mount."""
 
     def __init__(self, cluster: Cluster, path: str, views: Sequence[Path]) -> None:
         views[0].mkdir()
         assert all(view.is_dir() for view in views)
         self._views = views
         self._cluster = cluster
-        with cluster.admin() as admin:  # only once, because a path recalls the lease
+        with cluster.admin() as admin:  # resolve the path only once, because that recalls the lease
             self._ino = Attr(admin.inode_info(VOLUME, path=path.encode()).attr).ino
         self._ended = threading.Event()
         self._files: dict[str, bytes] = {}
@@ -58,22 +58,22 @@ class Flood:
             assert {path.name: path.read_bytes() for path in view.iterdir()} == self._files, view
 
     def rotates(self, limit_s: float = DEADLINE_S) -> bool:
-        """Wait until the lease goes to another mount and comes back, sooner than it can without a rotation."""
-        seen_s: dict[str, float] = {}
-        last, end_s = "", time.monotonic() + limit_s
+        """Return whether, within `limit_s`, the lease moves to another mount and back faster than it could without rotation."""
+        last_seen_s: dict[str, float] = {}
+        last_holder, end_s = "", time.monotonic() + limit_s
         with self._cluster.admin() as admin:
-            while (asked_s := time.monotonic()) < end_s and not self._ended.is_set():
+            while (polled_s := time.monotonic()) < end_s and not self._ended.is_set():
                 if holder := admin.inode_info(VOLUME, ino=self._ino).leased_to:
-                    if holder != last and holder in seen_s and time.monotonic() < seen_s[holder] + QUIET_S:
+                    if holder != last_holder and holder in last_seen_s and time.monotonic() < last_seen_s[holder] + QUIET_S:
                         return True
-                    last, seen_s[holder] = holder, asked_s
+                    last_holder, last_seen_s[holder] = holder, polled_s
                 let_pass(0.05, "a few looks in each quantum")
         return False
 
     def _work(self, rank: int, view: Path) -> None:
         for number in itertools.takewhile(lambda _: not self._ended.is_set(), itertools.count()):
             self._create(view / f"{rank}.{number}")
-            old = f"{rank}.{number - _KEPT}"
+            old = f"{rank}.{number - _FILES_PER_MOUNT}"
             if old in self._files and number % 4:
                 (view / old).unlink()
                 del self._files[old]

@@ -55,14 +55,14 @@ class Keys:
         new.rename(self.path)
 
     def grant(self, name: str, directory: str, *options: object, **settings: object) -> None:
-        """A key with a certificate and a grant of its own."""
+        """Add a key that has its own certificate and grant."""
         self.cluster.keelfs("cluster", "certs", "client", name, "--dir", self.certs)
         self.cluster.keelfs("grant", "add", name, f"{self.cluster.url}/{directory}", *options)
         self.add(name, directory=directory, tls_cert=self.certs / f"{name}.crt", tls_key=self.certs / f"{name}.key", **settings)
 
     @functools.cached_property
     def certs(self) -> Path:
-        """With a copy of the CA: the original is shared by all servers of this user."""
+        """A certificate directory with a copy of the CA, because all servers of this user share the original."""
         files = own_certificates.remembered(self.cluster.address.split(","))
         assert files is not None
         (copy := self.path.with_suffix(".certs")).mkdir()
@@ -72,7 +72,7 @@ class Keys:
 
 
 class Gateway:
-    """With `certs`, it serves HTTPS with gateway.crt from there."""
+    """A `keelfs gateway` process. If `certs` is given, it serves HTTPS with gateway.crt from that directory."""
 
     def __init__(self, keys: Keys, protocol: str = "s3", *options: object, certs: Path | None = None, url: str = "") -> None:
         cluster = keys.cluster
@@ -99,9 +99,9 @@ class Gateway:
         assert SECRET not in log
 
     def client(self, key: str = "team", secret: str = SECRET, **settings: Any) -> Any:
-        """boto3 with its default checksums, but without retries: they would hide failures."""
+        """Return a boto3 client with its default checksums but without retries, which would hide failures."""
         config = Config(**{"retries": {"total_max_attempts": 1}, "signature_version": "s3v4", **settings})
-        made = _SESSION().client(
+        client = _SESSION().client(
             "s3",
             "us-east-1",
             endpoint_url=self.url,
@@ -110,8 +110,8 @@ class Gateway:
             verify=self.ca,
             config=config,
         )
-        self._clients.append(made)
-        return made
+        self._clients.append(client)
+        return client
 
     def signed(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] = {}, key: str = "team"
@@ -121,7 +121,7 @@ class Gateway:
         return {"Host": f"127.0.0.1:{self.port}", "Content-Length": str(len(body)), **request.headers}
 
     def send(self, method: str, path: str, headers: Mapping[str, str], body: Any = b"") -> tuple[int, bytes]:
-        """Exactly this path, which a library would tidy."""
+        """Send a request with exactly this path, which a library would normalize. Returns the status and the body."""
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=240)) as connection:
             connection.request(method, path, body, dict(headers))
             answer = connection.getresponse()
@@ -130,14 +130,14 @@ class Gateway:
     def raw(self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] = {}) -> tuple[int, bytes]:
         return self.send(method, path, self.signed(method, path, body, headers), body)
 
-    def begin(self, method: str, path: str, headers: Mapping[str, str], some: bytes = b"") -> socket.socket:
-        """Sends the headers, waits until the gateway asks for the body, and sends `some`."""
-        made = socket.create_connection(("127.0.0.1", self.port), timeout=60)
+    def begin(self, method: str, path: str, headers: Mapping[str, str], partial_body: bytes = b"") -> socket.socket:
+        """Send the headers, wait until the gateway asks for the body, and send `partial_body`. Returns the open socket."""
+        connection = socket.create_connection(("127.0.0.1", self.port), timeout=60)
         lines = [f"{method} {path} HTTP/1.1", "Expect: 100-continue", *map(": ".join, headers.items()), "\r\n"]
-        made.sendall("\r\n".join(lines).encode())
-        assert made.recv(1000).startswith(b"HTTP/1.1 100 ")
-        made.sendall(some)
-        return made
+        connection.sendall("\r\n".join(lines).encode())
+        assert connection.recv(1000).startswith(b"HTTP/1.1 100 ")
+        connection.sendall(partial_body)
+        return connection
 
 
 @contextlib.contextmanager
@@ -147,28 +147,30 @@ def refused(code: str) -> Iterator[None]:
     assert caught.value.response["Error"]["Code"] == code, caught.value
 
 
-def keys_of(client: Any, bucket: str, **question: Any) -> list[str]:
-    """With the common prefixes."""
-    pages = client.get_paginator("list_objects_v2").paginate(Bucket=bucket, **question)
+def keys_of(client: Any, bucket: str, **parameters: Any) -> list[str]:
+    """List a bucket's keys and common prefixes."""
+    pages = client.get_paginator("list_objects_v2").paginate(Bucket=bucket, **parameters)
     return [
-        one.get("Key") or one["Prefix"] for page in pages for one in page.get("Contents", []) + page.get("CommonPrefixes", [])
+        entry.get("Key") or entry["Prefix"]
+        for page in pages
+        for entry in page.get("Contents", []) + page.get("CommonPrefixes", [])
     ]
 
 
 def everything_in(folder: Path) -> list[str]:
-    """Hidden names too."""
+    """List all paths below `folder`, including hidden ones."""
     return sorted(os.path.relpath(f"{top}/{name}", folder) for top, dirs, files in os.walk(folder) for name in dirs + files)
 
 
-def upload_parts(client: Any, bucket: str, key: str, *parts: bytes, **more: Any) -> dict[str, Any]:
-    """Returns the arguments of complete_multipart_upload."""
-    where = {"Bucket": bucket, "Key": key}
-    where["UploadId"] = client.create_multipart_upload(**where, **more)["UploadId"]
-    listed = [
-        {"PartNumber": number, "ETag": client.upload_part(**where, PartNumber=number, Body=part)["ETag"]}
+def upload_parts(client: Any, bucket: str, key: str, *parts: bytes, **options: Any) -> dict[str, Any]:
+    """Start a multipart upload and upload the parts. Returns the arguments for complete_multipart_upload."""
+    upload = {"Bucket": bucket, "Key": key}
+    upload["UploadId"] = client.create_multipart_upload(**upload, **options)["UploadId"]
+    uploaded_parts = [
+        {"PartNumber": number, "ETag": client.upload_part(**upload, PartNumber=number, Body=part)["ETag"]}
         for number, part in enumerate(parts, 1)
     ]
-    return {**where, "MultipartUpload": {"Parts": listed}}
+    return {**upload, "MultipartUpload": {"Parts": uploaded_parts}}
 
 
 def login(name: str = "team", secret: str = SECRET) -> dict[str, str]:

@@ -8,9 +8,9 @@ from typing import Any
 from tests.kit.real.cluster import Cluster, keelfs
 
 
-def listed(server: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(keelfs("cluster", "group", "list", server, "--json").stdout)
-    return found
+def list_groups(server: str) -> list[dict[str, Any]]:
+    groups: list[dict[str, Any]] = json.loads(keelfs("cluster", "group", "list", server, "--json").stdout)
+    return groups
 
 
 def create(cluster: Cluster, name: str, group: int) -> None:
@@ -19,4 +19,4 @@ def create(cluster: Cluster, name: str, group: int) -> None:
 
 def volumes(cluster: Cluster, group: int) -> list[str]:
     with cluster.admin() as client:
-        return [one.name for one in client.of_group(group).own_volumes()]
+        return [volume.name for volume in client.of_group(group).own_volumes()]

@@ -25,7 +25,7 @@ _TYPES: Final = {
     api.FILE_TYPE_CHARACTER_DEVICE: stat.S_IFCHR,
 }
 _ACLS: Final = (acl_text.ACCESS, acl_text.DEFAULT)
-#: By an entry's letter, and whether it has an ID.
+#: ACL tags, by the entry's letter and whether it has an ID.
 _TAGS: Final = {
     ("u", False): api.AclEntry.OWNER,
     ("u", True): api.AclEntry.USER,
@@ -38,8 +38,10 @@ _LETTERS: Final = {tag: letter for (letter, _), tag in _TAGS.items()}
 
 
 class GrpcOs:
-    """Takes paths below `top`, which stands for the directory `inode`, or else for the volume's root. It never touches a mount,
-    follows no symbolic link, and applies no umask to a given mode."""
+    """An `os` lookalike for paths below `top`, which stands for the directory `inode` or, by default, the volume's root.
+
+    It never touches a mount, follows no symbolic links, and applies no umask to an explicit mode.
+    """
 
     def __init__(self, client: GrpcClient, top: Path, caller: api.Caller | None = None, inode: int = 0) -> None:
         self._client, self._top, self._caller, self._inode = client, os.fsencode(top), caller, inode
@@ -120,8 +122,8 @@ class GrpcOs:
         return acl_text.to_bytes(",".join(texts))
 
     def setxattr(self, path: AnyPath, name: str, value: bytes, flags: int = 0) -> None:
-        only = {"create_only": flags == os.XATTR_CREATE, "replace_only": flags == os.XATTR_REPLACE}
-        self._call("SetXattr", path, name=name, value=value, **only)
+        conditions = {"create_only": flags == os.XATTR_CREATE, "replace_only": flags == os.XATTR_REPLACE}
+        self._call("SetXattr", path, name=name, value=value, **conditions)
 
     def removexattr(self, path: AnyPath, name: str) -> None:
         self._call("RemoveXattr", path, name=name)
@@ -129,7 +131,7 @@ class GrpcOs:
     def setfacl(self, path: AnyPath, name: str, text: str) -> None:
         """Set the ACL of the attribute `name`, in the notation of tests/kit/acl_text.py."""
         entries = [
-            api.AclEntry(tag=_TAGS[letter, bool(who)], id=int(who) if who else None, permissions=permissions)
-            for letter, who, permissions in (entry.split(":") for entry in text.split(","))
+            api.AclEntry(tag=_TAGS[letter, bool(qualifier)], id=int(qualifier) if qualifier else None, permissions=permissions)
+            for letter, qualifier, permissions in (entry.split(":") for entry in text.split(","))
         ]
         self._call("SetAcl", path, default_acl=name == acl_text.DEFAULT, entries=entries)

@@ -27,12 +27,12 @@ from tests.kit.waiting import wait_for
 
 def children(pid: int) -> list[int]:
     """The child processes, without zombies."""
-    found = []
+    pids = []
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[0] != "Z":
-                found.append(int(child))
-    return found
+                pids.append(int(child))
+    return pids
 
 
 class Held:
@@ -41,7 +41,7 @@ class Held:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.path, self.state = cluster.home / name, cluster.home / f"{name}.state"
-        self.exit_code = 0  # that `end` expects
+        self.exit_code = 0  # the exit code that `end` expects
 
     @property
     def status(self) -> HolderStatus:
@@ -54,15 +54,16 @@ class Held:
         return pid
 
     def serves(self, takeovers: int = 0) -> None:
-        """Wait until a worker serves, after at least so many takeovers."""
+        """Wait until a worker is serving and at least `takeovers` takeovers have happened."""
         wait_for(
             lambda: (status := self.status).state is HolderState.SERVING and status.takeovers >= takeovers, "a worker to serve"
         )
 
     def waits_for_lock(self) -> bool:
-        with contextlib.suppress(DamagedRecords), contextlib.closing(Slots(self.state / RECORDS_FILE)) as slots:  # it is in use
-            found = {record.kind for record in slots.load()}
-            return kinds.WAIT in found and kinds.CHANGE not in found
+        # The worker is writing to this file, so a read can find damaged records.
+        with contextlib.suppress(DamagedRecords), contextlib.closing(Slots(self.state / RECORDS_FILE)) as slots:
+            record_kinds = {record.kind for record in slots.load()}
+            return kinds.WAIT in record_kinds and kinds.CHANGE not in record_kinds
         return False
 
     def kill_worker(self) -> None:
@@ -77,7 +78,7 @@ class Held:
 
     @contextlib.contextmanager
     def pause(self) -> Iterator[None]:
-        """Kill the worker. The next one starts after the block, and serves on return."""
+        """Kill the worker, and delay its successor until the `with` block ends. Then wait until the successor is serving."""
         self.serves()
         holder, takeovers = self.holder, self.status.takeovers
         os.kill(holder, signal.SIGSTOP)
@@ -98,7 +99,7 @@ class Held:
 
 
 class Mortal(Held):
-    """A mount under mortal.py."""
+    """A mount whose workers die at chosen steps; see mortal.py."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__(cluster, name)
@@ -108,11 +109,11 @@ class Mortal(Held):
             self._counters = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
 
     def die_after(self, steps: int, again: int = 0) -> None:
-        """`again`: the next worker dies after so many steps."""
+        """Make the worker die after `steps` steps and, unless `again` is 0, its successor after `again` steps."""
         self._counters[0], self._counters[1] = steps, again
 
     def spare(self) -> bool:
-        """Let the workers live. Returns whether one has died since `die_after`."""
+        """Cancel the scheduled deaths. Returns whether a worker has died since `die_after`."""
         has_died = not self._counters[0]
         self._counters[1] = self._counters[0] = 0
         return has_died
@@ -136,13 +137,13 @@ def mounted(mount: Held, *options: object, url: str = "") -> Iterator[None]:
 
 
 def require_clean(cluster: Cluster) -> None:
-    """fsck finds nothing wrong with the metadata, or with the objects that it refers to."""
-    done = cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False)
-    assert done.returncode == 0, json.dumps(json.loads(done.stdout or "{}"), indent=1) + done.stderr
+    """Assert that fsck finds nothing wrong with the metadata, or with the objects that it refers to."""
+    fsck = cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False)
+    assert fsck.returncode == 0, json.dumps(json.loads(fsck.stdout or "{}"), indent=1) + fsck.stderr
 
 
 def attach(cluster: Cluster, below: str = "", *options: object) -> str:
-    """Attach a new volume at a directory of its name, and return that."""
+    """Create a volume in Raft group 2, attach it at a directory with the same name, and return that name."""
     name = f"v{os.urandom(4).hex()}"  # not a counter: modules that import this one get a second copy of it
     cluster.keelfs("format", cluster.url_of(name), "--store", f"{cluster.store}{name}", "--group", 2, *options)
     cluster.keelfs("volume", "attach", name, f"{cluster.url}/{Path(below, name)}")

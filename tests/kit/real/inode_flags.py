@@ -13,7 +13,7 @@ APPEND: Final = 0x20
 NODUMP: Final = 0x40
 NOATIME: Final = 0x80
 SYNC: Final = 0x08
-#: The others are ext4's own (extents, inline data, index), and nobody sets them.
+#: The flags that tests set. The others are internal to ext4 (extents, inline data, index).
 OURS: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
 
 _GETFLAGS: Final = 0x80086601
@@ -31,7 +31,7 @@ def get_flags(path: Path) -> int:
 
 
 def set_flags(path: Path, flags: int) -> None:
-    """The flags of OURS become these; the others stay."""
+    """Set the flags in OURS to `flags`, and leave the other flags unchanged."""
     old = get_flags(path)
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:

@@ -10,18 +10,21 @@ from typing import Final
 
 _MS_REMOUNT: Final = 32
 #: The flags that a remount would clear. statvfs and mount give them the same numbers.
-_KEPT: Final = os.ST_RDONLY | os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_SYNCHRONOUS
+_PRESERVED_FLAGS: Final = os.ST_RDONLY | os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_SYNCHRONOUS
 
 
 def forget_inodes(mountpoint: Path) -> None:
-    """A remount drops all unused dentries of a file system, and FUSE keeps no inode without one."""
-    flags = ctypes.c_ulong(_MS_REMOUNT | os.statvfs(mountpoint).f_flag & _KEPT)
+    """Make the kernel forget unused inodes. A remount drops all unused dentries, and FUSE keeps no inode without a dentry."""
+    flags = ctypes.c_ulong(_MS_REMOUNT | os.statvfs(mountpoint).f_flag & _PRESERVED_FLAGS)
     libc = ctypes.CDLL(None, use_errno=True)
     assert libc.mount(None, bytes(mountpoint), None, flags, None) == 0, os.strerror(ctypes.get_errno())
 
 
 def sync_file_system(*paths: Path) -> None:
-    """Make everything durable. Up to Linux 7.3, a FUSE mount learns only of the second call, on its mountpoint."""
+    """Make the file systems of `paths` durable.
+
+    Up to Linux 7.3, syncfs does not reach a FUSE mount, so this also syncs each mountpoint.
+    """
     subprocess.run(["sync", "--file-system", *paths], check=True)
-    tops = [next(filter(os.path.ismount, (path, *path.parents))) for path in map(Path, paths)]
-    subprocess.run(["sync", *tops], check=True)
+    mountpoints = [next(filter(os.path.ismount, (path, *path.parents))) for path in map(Path, paths)]
+    subprocess.run(["sync", *mountpoints], check=True)

@@ -1,9 +1,10 @@
-"""A process that locks when it is told to: one command a line on stdin (JSON), one answer a line on stdout.
+"""A process that takes locks on command. It reads one JSON command per line from stdin, and writes one answer per line.
 
-    ["open", name, path, flags]  ["set", name, type, start, length, how, whence]  ["flock", name, operation, wait]  ...
+    ["open", name, path, flags]  ["set", name, type, start, length, variant, whence]  ["flock", name, operation, wait]  ...
 
-Each `do_` below is one. `how` is "" (F_SETLK), "w" (F_SETLKW), "o" or "ow" (open file description). A refusal is the name of
-its errno. A signal that ends a wait is EINTR: Python would begin it again, so the handler raises.
+Each `do_` function is a command. `variant` is "" (F_SETLK), "w" (F_SETLKW), or "o" and "ow" for their counterparts on an open
+file description. A failed command answers with the name of its errno, and a wait that a signal interrupts answers EINTR. The
+signal handler raises, because Python would otherwise restart the call.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ files: dict[str, int] = {}
 
 
 class Signalled(Exception):
-    """A signal has come."""
+    """A signal has interrupted the command."""
 
 
 def on_signal(number: int, frame: object) -> None:
@@ -54,15 +55,15 @@ def do_dup(name: str, new: str) -> str:
     return "ok"
 
 
-def do_set(name: str, type_: str, start: int, length: int, how: str = "", whence: int = 0) -> str:
-    fcntl.fcntl(files[name], SET[how], FLOCK.pack(TYPES[type_], whence, start, length, 0))
+def do_set(name: str, type_: str, start: int, length: int, variant: str = "", whence: int = 0) -> str:
+    fcntl.fcntl(files[name], SET[variant], FLOCK.pack(TYPES[type_], whence, start, length, 0))
     return "ok"
 
 
-def do_get(name: str, type_: str, start: int, length: int, how: str = "", whence: int = 0) -> list[Any]:
-    raw = fcntl.fcntl(files[name], GET[how], FLOCK.pack(TYPES[type_], whence, start, length, 0))
-    found, _, start, length, pid = FLOCK.unpack(raw)
-    return ["free"] if found == fcntl.F_UNLCK else ["rwu"[found], start, length, pid]
+def do_get(name: str, type_: str, start: int, length: int, variant: str = "", whence: int = 0) -> list[Any]:
+    raw = fcntl.fcntl(files[name], GET[variant], FLOCK.pack(TYPES[type_], whence, start, length, 0))
+    lock_type, _, start, length, pid = FLOCK.unpack(raw)
+    return ["free"] if lock_type == fcntl.F_UNLCK else ["rwu"[lock_type], start, length, pid]
 
 
 def do_flock(name: str, operation: str, wait: bool = False) -> str:
@@ -71,7 +72,7 @@ def do_flock(name: str, operation: str, wait: bool = False) -> str:
 
 
 def do_child(*commands: list[Any]) -> list[Any]:
-    """A child made by fork runs these and exits; what they answered."""
+    """Run the commands in a forked child, and return their answers after it has exited."""
     read_end, write_end = os.pipe()
     child = os.fork()
     if not child:
@@ -106,27 +107,27 @@ def do_cut(name: str, size: int) -> str:
     return "ok"
 
 
-def do_count(name: str, times: int, how: str) -> str:
+def do_count(name: str, times: int, variant: str) -> str:
     """Add 1 to the number in the file, `times` times, each under a lock of the whole file."""
     for _ in range(times):
-        if how == "flock":
+        if variant == "flock":
             fcntl.flock(files[name], fcntl.LOCK_EX)
         else:
-            do_set(name, "w", 0, 0, how)
+            do_set(name, "w", 0, 0, variant)
         number = int(os.pread(files[name], 20, 0) or b"0")
         os.pwrite(files[name], b"%020d" % (number + 1), 0)
-        if how == "flock":
+        if variant == "flock":
             fcntl.flock(files[name], fcntl.LOCK_UN)
         else:
-            do_set(name, "u", 0, 0, how.rstrip("w"))
+            do_set(name, "u", 0, 0, variant.rstrip("w"))
     return "ok"
 
 
-def do_append(name: str, times: int, who: str) -> str:
+def do_append(name: str, times: int, writer: str) -> str:
     """Add lines to the file, which is open for appending, each under a record lock."""
     for number in range(times):
         do_set(name, "w", 0, 0, "w")
-        os.write(files[name], f"{who} {number} {'x' * (number % 90)}\n".encode())
+        os.write(files[name], f"{writer} {number} {'x' * (number % 90)}\n".encode())
         do_set(name, "u", 0, 0)
     return "ok"
 

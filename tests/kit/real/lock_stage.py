@@ -1,4 +1,4 @@
-"""Three processes on one file of one place, acting out the cases of lock_cases.py. A place is a directory, a mount or two."""
+"""Runs the cases of lock_cases.py with three processes on one file, in a local directory or on one or two mounts."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from tests.kit.waiting import DEADLINE_S, wait_for
 ACTOR = Path(__file__).with_name("lock_actor.py")
 SIZE = 100
 MODES = {"r": os.O_RDONLY, "w": os.O_WRONLY, "rw": os.O_RDWR, "a": os.O_RDWR | os.O_APPEND}
-#: System calls in which a lock is waited for: fcntl, flock; x86-64 and arm64.
+#: The numbers of the system calls that wait for locks, fcntl and flock, on x86-64 and arm64.
 LOCK_CALLS = {"72", "73", "25", "32"}
-LOOKS = 12  # in a row that find the process there, and no answer: then it waits
-LOOK_S = 0.015
-PATIENT_LOOKS = 2000  # where an answer is expected
+POLLS = 12  # a process counts as waiting after this many consecutive polls find it in a lock call
+POLL_S = 0.015
+POLLS_FOR_ANSWER = 2000  # replaces POLLS if the step is expected to return
 ANSWER_S = 60
 
 
 class Actor:
-    """One lock_actor.py."""
+    """A running lock_actor.py process."""
 
     def __init__(self) -> None:
         command = [sys.executable, "-IS", str(ACTOR)]
@@ -57,14 +57,14 @@ class Actor:
         self.tell(*command)
         return self.answer()
 
-    def start_waiting(self, *command: object, looks_max: int = LOOKS) -> Any:
-        """Begin something that may wait; its answer, or "waits"."""
+    def start_waiting(self, *command: object, looks_max: int = POLLS) -> Any:
+        """Send a command that may block. Returns its answer, or "waits" if it blocks for `looks_max` polls."""
         self.tell(*command)
-        looks = 0
-        while looks < looks_max:
-            if self.answered(LOOK_S):
+        polls = 0
+        while polls < looks_max:
+            if self.answered(POLL_S):
                 return self.answer()
-            looks = looks + 1 if Path(f"/proc/{self.pid}/syscall").read_text().split()[0] in LOCK_CALLS else 0
+            polls = polls + 1 if Path(f"/proc/{self.pid}/syscall").read_text().split()[0] in LOCK_CALLS else 0
         self.waiting = True
         return "waits"
 
@@ -82,7 +82,7 @@ class Actor:
 
 
 class Stage:
-    """`roots`: where A, B and C work: the same directory, by as many ways."""
+    """The three actors A, B and C. `roots` has the path by which each of them reaches the same directory."""
 
     def __init__(self, roots: Sequence[Path], *, remote: bool) -> None:
         self.roots = dict(zip("ABC", roots, strict=True))
@@ -98,27 +98,30 @@ class Stage:
             actor.kill()
 
     def play(self, case: str, expected: Sequence[object] = ()) -> list[object]:
-        """What each step gave. `expected`: an answer that should change since something was closed is waited for, because a
-        close gives up flocks and locks of open file descriptions shortly after it has returned."""
-        self._set()
-        given: list[object] = []
+        """Run a case, and return the outcome of each step.
+
+        On a mount, flocks and locks of open file descriptions are released shortly after `close` has returned. So after a
+        close, a step is retried until it has its `expected` outcome.
+        """
+        self._reset()
+        outcomes: list[object] = []
         closed = False
         for number, step in enumerate(case.split(";")):
             waits = number >= len(expected) or expected[number] == "waits"
-            outcome = self._step(step.split(), LOOKS if waits else PATIENT_LOOKS)
+            outcome = self._step(step.split(), POLLS if waits else POLLS_FOR_ANSWER)
             closed = closed or any(word in step for word in ("close", "kill", "child"))
             if closed and self.remote and number < len(expected) and outcome != expected[number]:
-                outcome = self._insist(step.split(), outcome, expected[number])
-            given.append(outcome)
-        return given
+                outcome = self._retry_until_expected(step.split(), outcome, expected[number])
+            outcomes.append(outcome)
+        return outcomes
 
-    def _insist(self, words: list[str], outcome: object, expected: object) -> object:
+    def _retry_until_expected(self, words: list[str], outcome: object, expected: object) -> object:
         if words[1] not in ("set", "get", "flock"):
             return outcome
         wait_for(lambda: self._step(words) == expected, f"{words} to give {expected!r} in place of {outcome!r}", 30)
         return expected
 
-    def _set(self) -> None:
+    def _reset(self) -> None:
         for name, actor in list(self.actors.items()):
             if actor.waiting and not actor.dead:
                 actor.kill()
@@ -134,7 +137,7 @@ class Stage:
         for name, actor in self.actors.items():
             assert actor.do("open", "f", str(self.roots[name] / self.path), os.O_RDWR) == "ok"
 
-    def _step(self, words: list[str], looks_max: int = LOOKS) -> object:
+    def _step(self, words: list[str], looks_max: int = POLLS) -> object:
         path = self.roots["A"] / self.path
         match words:
             case ["remove"]:
@@ -156,25 +159,25 @@ class Stage:
             case ["kill"]:
                 actor.kill()
             case ["done"]:
-                answer = self._named(actor.answer())
+                answer = self._with_actor_names(actor.answer())
                 actor.waiting = False
                 return answer
-            case ["wait", type_, start, length, *how]:
-                lock = self._lock(actor, "set", type_, start, length, "ow" if how else "w")
+            case ["wait", type_, start, length, *variant]:
+                lock = self._lock(actor, "set", type_, start, length, "ow" if variant else "w")
                 return actor.start_waiting(*lock, looks_max=looks_max)
             case ["fwait", operation]:
                 return actor.start_waiting("flock", actor.current, operation, True, looks_max=looks_max)
             case ["child", *rest]:
                 steps = " ".join(rest).split(" / ")
-                return self._named(actor.do("child", *[self._command(name, actor, step.split()) for step in steps]))
+                return self._with_actor_names(actor.do("child", *[self._command(name, actor, step.split()) for step in steps]))
             case _:
-                return self._named(actor.do(*self._command(name, actor, words)))
+                return self._with_actor_names(actor.do(*self._command(name, actor, words)))
         return "ok"
 
     def _command(self, name: str, actor: Actor, words: list[str]) -> list[object]:
         match words:
-            case ["set" | "get" as verb, type_, start, length, *how]:
-                return self._lock(actor, verb, type_, start, length, *how)
+            case ["set" | "get" as verb, type_, start, length, *variant]:
+                return self._lock(actor, verb, type_, start, length, *variant)
             case ["open", file, mode, *suffix]:
                 path = ".".join([self.path, *suffix])
                 return ["open", file, str(self.roots[name] / path), MODES[mode]]
@@ -185,15 +188,15 @@ class Stage:
             case _:
                 return list(words)
 
-    def _lock(self, actor: Actor, verb: str, type_: str, start: str, length: str, how: str = "") -> list[object]:
+    def _lock(self, actor: Actor, verb: str, type_: str, start: str, length: str, variant: str = "") -> list[object]:
         whence = {"c": os.SEEK_CUR, "e": os.SEEK_END}.get(start[0], os.SEEK_SET)
-        return [verb, actor.current, type_, int(start.lstrip("ce")), int(length), how, whence]
+        return [verb, actor.current, type_, int(start.lstrip("ce")), int(length), variant, whence]
 
-    def _named(self, answer: Any) -> object:
-        """Process numbers by name: they differ from place to place."""
+    def _with_actor_names(self, answer: Any) -> object:
+        """Replace the process IDs in an answer with the actors' names, because the IDs differ between stages."""
         names = {actor.pid: name for name, actor in self.actors.items()}
         if isinstance(answer, list) and len(answer) == 4 and answer[0] in ("r", "w"):
             return [*answer[:3], names.get(answer[3], answer[3])]
         if isinstance(answer, list):
-            return [self._named(one) for one in answer]
+            return [self._with_actor_names(part) for part in answer]
         return answer

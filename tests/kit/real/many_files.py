@@ -16,13 +16,13 @@ IN_FLIGHT = 2000
 
 
 async def make_files(url: str, count: int) -> None:
-    """Empty files d<n>/f<m>, by one client without a mount."""
+    """Create empty files d<n>/f<m> with a single client and no mount."""
     client = await connect(url, "maker")
     try:
         for first in range(0, count, PER_DIRECTORY):
             name = b"d%d" % (first // PER_DIRECTORY)
-            made = await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
-            parent = int.from_bytes(made.attr[:8], "little")
+            response = await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
+            parent = int.from_bytes(response.attr[:8], "little")
             for start in range(0, PER_DIRECTORY, IN_FLIGHT):
                 mode = stat.S_IFREG | 0o644
                 names = (b"f%05d" % number for number in range(start, start + IN_FLIGHT))

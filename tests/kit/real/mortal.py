@@ -2,7 +2,7 @@
 
     python mortal.py COUNTERS python -m keelfs mount ...
 
-A step is whatever another process can see: a request read, a record written or dropped, a reply, a frame to the servers.
+A step is any externally visible action: a request read, a record written or dropped, a reply, a frame to the servers.
 COUNTERS is a file with two numbers. Each step counts down the first that is not 0, and the worker dies when that reaches 0.
 
 Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
@@ -39,26 +39,26 @@ def main() -> None:
         counters = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
 
     def step(*_: Any) -> None:
-        at = 0 if counters[0] else 1
-        if counters[at]:
-            counters[at] -= 1
-            if not counters[at]:
+        index = 0 if counters[0] else 1
+        if counters[index]:
+            counters[index] -= 1
+            if not counters[index]:
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    def poisoned(names: Namespace, parent: int, name: bytes, caller: Any) -> None:
+    def die_on_poison(names: Namespace, parent: int, name: bytes, caller: Any) -> None:
         if name == POISON.encode():
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def spoil(sender: RequestSender, request: Any) -> None:
+    def corrupt_run(sender: RequestSender, request: Any) -> None:
         for file in [step.create_file for step in request.run.steps]:
             if file.name == REFUSED.encode():
                 file.name = b""
 
-    wrap(RequestSender, "write_back", before=spoil)
+    wrap(RequestSender, "write_back", before=corrupt_run)
     for owner, name in ((Slots, "put"), (Slots, "drop"), (loop, "_write"), (ClientStream, "write")):
         wrap(owner, name, after=step)
     wrap(RecordingDriver, "_receive", before=step)
-    wrap(Namespace, "lookup", before=poisoned)
+    wrap(Namespace, "lookup", before=die_on_poison)
     if os.environ.get(OLD_KERNEL):
         vars(keelfs.fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
     sys.argv = ["keelfs", *sys.argv[5:]]

@@ -28,24 +28,24 @@ def repeating(*steps: object) -> Iterator[None]:
             step()
 
     with ThreadPoolExecutor(len(steps)) as threads:
-        running = [threads.submit(repeat, step) for step in steps]
+        futures = [threads.submit(repeat, step) for step in steps]
         try:
             yield
         finally:
             stop.set()
-        for one in running:
-            one.result()
+        for future in futures:
+            future.result()
 
 
 class Echo:
-    """Each call changes a file on one mount, and requires the other to show that."""
+    """Each call changes a file on one mount, and asserts that the other mount sees the change."""
 
-    def __init__(self, one: Path, other: Path) -> None:
-        self._one, self._other, self.count = one / "echo", other / "echo", 0
-        self._one.mkdir()
+    def __init__(self, writer: Path, reader: Path) -> None:
+        self._writer_dir, self._reader_dir, self.count = writer / "echo", reader / "echo", 0
+        self._writer_dir.mkdir()
 
     def __call__(self) -> None:
         self.count += 1
-        (self._one / "next").write_text(str(self.count))
-        (self._one / "next").rename(self._one / "count")
-        assert (self._other / "count").read_text() == str(self.count)
+        (self._writer_dir / "next").write_text(str(self.count))
+        (self._writer_dir / "next").rename(self._writer_dir / "count")
+        assert (self._reader_dir / "count").read_text() == str(self.count)

@@ -26,18 +26,18 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def forked(act: Callable[[], Any]) -> Any:
-    """What `act` gives in a child, or its errno's name. In a new process namespace the child is the first that is in it."""
+    """Run `act` in a child, and return its result or its errno's name. After unsharing a PID namespace, the child is PID 1."""
     return Fork(lambda: outcome(act)).result()
 
 
 def apart(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:
-    """`act` as root of a user namespace, and in other new namespaces."""
+    """Wrap `act` so that it runs in new namespaces (flags of unshare(2)). In a new user namespace, it runs as root."""
 
     def inside() -> Any:
         try:
             enter(namespaces)
         except OSError as failure:
-            raise AssertionError("no new namespace") from failure  # not what is asked for
+            raise AssertionError("no new namespace") from failure  # an OSError would be mistaken for the outcome of `act`
         return forked(act)
 
     return inside
@@ -45,7 +45,7 @@ def apart(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:
 
 def enter(namespaces: int) -> None:
     uid, gid = os.getuid(), os.getgid()
-    _libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # else the files in /proc of a process that has changed its uid are root's
+    _libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise root owns the /proc files of a process that has changed its uid
     if _libc.unshare(namespaces):
         raise OSError(ctypes.get_errno(), "unshare")
     if namespaces & NEW_USER:
@@ -56,7 +56,7 @@ def enter(namespaces: int) -> None:
 
 @contextlib.contextmanager
 def running_pod() -> Iterator[int]:
-    """A process whose user namespace has the IDs from 300000 on."""
+    """Yield the PID of a process whose user namespace maps to the host's IDs from 300000 on."""
     require("namespaces")
     with subprocess.Popen(["unshare", "-U", "sh", "-c", "echo; cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -67,17 +67,22 @@ def running_pod() -> Iterator[int]:
 
 
 def contained(pod: int, root: Path, user: User, act: Callable[[], Any], *, joins: bool = True) -> Any:
-    """The outcome of `act` for a user of the pod, whose root directory is an ID-mapped mount of `root`. Unless it `joins`
-    the user namespace of the pod, it has only that mount."""
+    """Run `act` as a user of the pod, chrooted into an ID-mapped mount of `root`, and return its outcome.
+
+    If `joins` is False, the process uses that mount but stays outside the pod's user namespace.
+    """
 
     def inside() -> Any:
-        users = os.open(f"/proc/{pod}/ns/user", os.O_RDONLY)
+        user_namespace = os.open(f"/proc/{pod}/ns/user", os.O_RDONLY)
         assert not _libc.unshare(_NEW_MOUNTS)
         assert not _libc.mount(None, b"/", None, ctypes.c_ulong(_ALL_PRIVATE), None)
-        tree, wanted = _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE), struct.pack("4Q", _IDMAP, 0, 0, users)
-        assert not _libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted)))
+        tree, mount_attr = (
+            _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE),
+            struct.pack("4Q", _IDMAP, 0, 0, user_namespace),
+        )
+        assert not _libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, mount_attr, ctypes.c_size_t(len(mount_attr)))
         assert not _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, b"/mnt", _FROM_FD)
-        assert not (joins and _libc.setns(users, NEW_USER))
+        assert not (joins and _libc.setns(user_namespace, NEW_USER))
         os.chroot("/mnt")
         os.chdir("/")
         become(ROOT)  # only a change from root drops the capabilities

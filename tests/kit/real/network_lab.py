@@ -1,6 +1,7 @@
 """A cluster in a network that a test owns: its nodes run on the hosts of a lab (jepsen/network.py), its mounts on the client.
 
-The test, in the machine's own network, reaches the admin ports through windows: ports of 127.0.0.1 that lead into the hub.
+The test stays in the machine's own network. It reaches the admin ports through *windows*: ports of 127.0.0.1 that are forwarded
+to the lab's hub.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ __all__ = ["CLIENT", "Lab", "NetworkCluster"]
 
 
 class NetworkCluster(Cluster):
-    """Its nodes run on the hosts of a lab, its mounts on the lab's client. The test reaches the admin ports through windows."""
+    """A cluster whose nodes run on the hosts of a lab, and whose mounts run on the lab's client."""
 
     def __init__(self, home: Path, lab: Lab, names: Iterable[str], options: Iterable[object] = ()) -> None:
-        """`names`: of the hosts that are its nodes."""
+        """Prepare a node on each of the lab's hosts in `names`."""
         self.lab = lab
         nodes = [LocalNode(name, *(f"{lab.address[name]}:{port}" for port in (7420, 7421, 7422))) for name in names]
         super().__init__(home, len(nodes), options, plan=LocalPlan(home, tuple(nodes)))
@@ -35,29 +36,31 @@ class NetworkCluster(Cluster):
         self._clients: dict[tuple[str, ...], AdminClient] = {}
 
     def process(self, node: LocalNode) -> Process:
-        made = super().process(node)
-        made.network = self.lab.file(node.name)
-        return made
+        process = super().process(node)
+        process.network = self.lab.file(node.name)
+        return process
 
     def window(self, address: str) -> str:
-        """Where this process reaches an address of the lab."""
+        """Return a local address that is forwarded to `address` in the lab."""
         if address not in self._windows:
             target = parse_address(address)
             self._windows[address] = Proxy(target.port, target.host, self.lab.enter)
         return f"127.0.0.1:{self._windows[address].port}"
 
     def connect(self, addresses: str | Sequence[str]) -> AbstractContextManager[AdminClient]:
-        """One connection for all calls: each is a TLS handshake on two machines that are one."""
-        asked = (addresses,) if isinstance(addresses, str) else tuple(addresses)
-        if asked not in self._clients:
-            self._clients[asked] = AdminClient([self.window(one) for one in asked], timeout_s=5, tls=self.plan.client_tls)
-        return contextlib.nullcontext(self._clients[asked])
+        """Return a cached admin client. Each new connection would cost this machine both sides of a TLS handshake."""
+        targets = (addresses,) if isinstance(addresses, str) else tuple(addresses)
+        if targets not in self._clients:
+            self._clients[targets] = AdminClient(
+                [self.window(address) for address in targets], timeout_s=5, tls=self.plan.client_tls
+            )
+        return contextlib.nullcontext(self._clients[targets])
 
     def mend(self) -> None:
-        """Whatever a test has done: everything works again."""
+        """Undo all faults: heal the network, resume or restart the nodes, and wait until the cluster is healthy."""
         self.lab.heal()
         for process in self.nodes.values():
-            process.tell(signal.SIGCONT)
+            process.send_signal(signal.SIGCONT)
             if not process.runs:
                 process.start()
         self.healthy()

@@ -1,4 +1,4 @@
-"""A server's data directory, opened without a server: what a recovery from it would give, checked."""
+"""Checks the invariants of a server's data directory while no server runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def _violations(data: Path) -> list[str]:
 
 
 def state_violations(data: Path) -> list[str]:
-    """The same of the state alone, as a node of a cluster has left it on the disk."""
+    """Check the invariants of the checkpoint that a node has left on disk, without replaying its log."""
     store = LayeredStore.open(data / "state", create=False)
     try:
         return [str(violation) for violation in invariants.check(store)]

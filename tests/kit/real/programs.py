@@ -1,4 +1,4 @@
-"""The programs of the cluster. They come from conda-forge and Debian, into a cache that all checkouts share."""
+"""Installs third-party programs for tests, such as Kubernetes, from conda-forge and Debian. All checkouts share the cache."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _CONDA: Final = (
     *("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "kubernetes-client=1.34.3", _HELM),
     *("etcd=3.4.16", "runc=1.4.1", "cni-plugins=1.3.0", "coredns=1.8.4", _MINIO),
 )
-#: Debian keeps only the newest build of a version, so the release fixes it: containerd 1.6.20 in Debian 12.
+#: Debian keeps only a package's newest build, so the Debian release determines the version: containerd 1.6.20 in Debian 12.
 _DEBIAN: Final = ("containerd",)
 PREFIX: Final = CACHE / f"programs-{hashlib.sha256(repr((_CONDA, _DEBIAN)).encode()).hexdigest()[:8]}"
 PATH: Final = f"{PREFIX}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -31,24 +31,24 @@ NEEDS: Final = ("fuse", "network", "micromamba", "apt-get", "fio", "git", "setfa
 
 
 def install() -> None:
-    """Fill the cache, unless that is done. Other processes wait meanwhile."""
+    """Install the programs into the cache unless they are there already. Concurrent callers wait."""
     _install(PREFIX, _CONDA, _DEBIAN)
 
 
 def helm() -> Path:
-    """Installs it alone: the other programs take half a minute."""
+    """Install only Helm, and return its path. Installing the other programs would take half a minute."""
     _install(prefix := CACHE / _HELM.replace("=", "-"), ("--no-deps", _HELM), ())
     return prefix / "bin/helm"
 
 
 def grpcurl() -> Path:
-    """Installs it, and returns its path."""
+    """Install grpcurl, and return its path."""
     _install(prefix := CACHE / _GRPCURL.replace("=", "-"), ("--no-deps", _GRPCURL), ())
     return prefix / "bin/grpcurl"
 
 
 def for_slurm() -> Path:
-    """Installs Apptainer and MinIO, and returns their prefix."""
+    """Install Apptainer and MinIO, and return their prefix."""
     _install(prefix := CACHE / f"{_APPTAINER}-{_MINIO}".replace("=", "-"), (_APPTAINER, _MINIO), ())
     return prefix
 

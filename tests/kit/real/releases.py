@@ -1,4 +1,4 @@
-"""The two releases between which the upgrade tests go.
+"""The old and the new release for the upgrade tests.
 
 They are the commit that .ci/last-release names, and this code. While that file is empty, they are this code and a synthetic
 next release: a copy with a higher version, and with a new format of the state that one operation needs.
@@ -32,7 +32,7 @@ class Releases(NamedTuple):
 
     @property
     def is_synthetic(self) -> bool:
-        """Then `keelfs snapshot hold` needs the new release's format."""
+        """Whether the new release is synthetic. If so, its `keelfs snapshot hold` needs the new format."""
         return self.old == ROOT
 
 
@@ -43,20 +43,20 @@ def releases(directory: Path) -> Releases:
         _unpack(commit, directory)
     else:
         _write_next(directory)
-    assert _printed(directory, "import keelfs.metaserver as server; print(server.__file__)").startswith(str(directory))
+    assert _python_output(directory, "import keelfs.metaserver as server; print(server.__file__)").startswith(str(directory))
     return Releases(directory, ROOT) if commit else Releases(ROOT, directory)
 
 
 def running(release: Path) -> dict[str, str]:
-    """The variables with which Python runs that code, also in child processes."""
+    """Return the environment variables that make Python, and its child processes, run this release."""
     return {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
 
 
 def newest_format(release: Path) -> int:
-    return int(_printed(release, "from keelfs.core.cluster import formats; print(formats.NEWEST)"))
+    return int(_python_output(release, "from keelfs.core.cluster import formats; print(formats.NEWEST)"))
 
 
-def _printed(release: Path, code: str) -> str:
+def _python_output(release: Path, code: str) -> str:
     return subprocess.check_output([sys.executable, "-c", code], env=os.environ | running(release), text=True)
 
 
@@ -64,8 +64,8 @@ def _unpack(commit: str, directory: Path) -> None:
     require("history")
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode:
-        why = archive.stderr.decode().strip()
-        pytest.fail(f"this checkout lacks the last release, {commit} ({why}); get the whole history: git fetch --unshallow")
+        reason = archive.stderr.decode().strip()
+        pytest.fail(f"this checkout lacks the last release, {commit} ({reason}); get the whole history: git fetch --unshallow")
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 

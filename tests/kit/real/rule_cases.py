@@ -17,19 +17,22 @@ from keelfs.admin.node.problems import ProblemKind
 from tests.kit.real.shipped import ALERTS, RULES, metrics_in
 
 Series = tuple[str, tuple[tuple[str, str], ...]]  # name and labels
-Value = float | Callable[[float], float]  # by the minute
+Value = float | Callable[[float], float]  # a constant, or a function of the minute
 
 END: Final = 75
 STEP_S: Final = 30  # the longest scrape interval that the rules allow
 FINDING: Final = "keelfs_health_finding"
 GIB, DAY_S = 2**30, 86400
 _MINUTES: Final = [step * STEP_S / 60 for step in range(END * 60 // STEP_S + 1)]
-_USED: Final = metrics_in(RULES.read_text())
+_METRICS_IN_RULES: Final = metrics_in(RULES.read_text())
 
 
 @dataclass(frozen=True)
 class Set:
-    """A metric has this value for a time: on `node` or on all nodes, in the series that have the label value `of`."""
+    """An event that sets a metric from minute `begin` until `end`.
+
+    If given, `node` limits it to one node, and `of` to the series that have this label value.
+    """
 
     metric: str
     value: Value
@@ -42,17 +45,17 @@ class Set:
 
 @dataclass(frozen=True)
 class Fires:
-    """From `begin` until just before `end`, without a break."""
+    """The expectation that an alert fires continuously from minute `begin` until just before `end`."""
 
     alert: str
     begin: float
     end: float = END + 0.5
     labels: Mapping[str, str] | None = None
-    summary: str = ""  # at its begin, with @ for the cluster
+    summary: str = ""  # the expected summary at `begin`; @ stands for the cluster's name
 
 
 def finds(kind: str, subject: str = "", begin: float = 10, end: float = END + 1) -> Set:
-    """The leader's verdict has this finding for a time."""
+    """Return an event in which the leader reports this health finding from minute `begin` until `end`."""
     return Set(FINDING, 1, begin, end, of=ProblemKind(kind), subject=subject)
 
 
@@ -70,14 +73,17 @@ def counts(metric: str, per_minute: float, end: float = END) -> Set:
 
 @dataclass(frozen=True)
 class Story:
-    """n1 leads. The next voter takes over at minute 12, while most alerts are pending, and again at 50, while most fire. Each
-    time, no node leads for one scrape."""
+    """The events in one cluster, and the alerts that they must cause.
+
+    n1 leads at first. The next voter takes over at minute 12, while most alerts are pending, and again at 50, while most are
+    firing. Each time, there is no leader for one scrape.
+    """
 
     events: tuple[Set, ...] = ()
     fires: tuple[Fires, ...] = ()
     nodes: int = 3
-    scrape: str = "leader"  # of its leader
-    first_group: Story | None = None  # then this one is about Raft group 2
+    scrape: str = "leader"  # the real scrape that the leader's series come from
+    first_group: Story | None = None  # the story of Raft group 1; if set, this story is about group 2
 
     @property
     def names(self) -> list[str]:
@@ -85,10 +91,10 @@ class Story:
 
     def value(self, node: str, series: Series, minute: float, default: float) -> float:
         name, labels = series
-        for one in reversed(self.events):
-            chosen = one.node in ("", node) and (not one.of or one.of in dict(labels).values())
-            if one.metric == name and one.begin <= minute < one.end and chosen:
-                return one.value(minute) if callable(one.value) else one.value
+        for event in reversed(self.events):
+            applies = event.node in ("", node) and (not event.of or event.of in dict(labels).values())
+            if event.metric == name and event.begin <= minute < event.end and applies:
+                return event.value(minute) if callable(event.value) else event.value
         return default
 
     def leader(self, minute: float, voters: list[str]) -> str:
@@ -97,7 +103,7 @@ class Story:
         return voters[((minute > 12) + (minute > 50)) % len(voters)]
 
     def moment(self, scrapes: Mapping[str, Mapping[Series, float]], minute: float) -> Iterator[tuple[str, Series, float]]:
-        """What Prometheus gets from each node."""
+        """Yield the (node, series, value) samples that Prometheus scrapes at this minute."""
         findings = [event for event in self.events if event.metric == FINDING and event.begin <= minute < event.end]
         missing = {finding.subject for finding in findings if finding.of in ("node-silent", "node-disconnected")}
         voters = [name for name in self.names if name not in missing]
@@ -128,7 +134,7 @@ MIRROR_LAG, SITE_LOSS = finds("mirror-behind"), finds("site-at-risk")
 
 
 def noticed_late(kind: str) -> tuple[Set, ...]:
-    """Each leader needs a minute to notice the fault."""
+    """Return a finding that each new leader reports only after a minute."""
     return finds(kind, "", 11.5, 12), finds(kind, "", 13.5, 50), finds(kind, "", 51.5)
 
 
@@ -346,30 +352,30 @@ STORIES: Final = {
 def parse(text: str) -> dict[Series, float]:
     """The series of a scrape that the rules use. One reason and one operation stand for all, to save time."""
     return {
-        (one.name, tuple(sorted(one.labels.items()))): one.value
+        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(text)
-        for one in family.samples
-        if one.name in _USED - {FINDING}
-        and one.labels.get("reason", "denied") == "denied"
-        and one.labels.get("operation", "put") == "put"
+        for sample in family.samples
+        if sample.name in _METRICS_IN_RULES - {FINDING}
+        and sample.labels.get("reason", "denied") == "denied"
+        and sample.labels.get("operation", "put") == "put"
     }
 
 
 def promtool_test(scrapes: Mapping[str, str]) -> dict[str, Any]:
-    """The test file. `scrapes`: of a leader, a follower, a single server and a mirror's leader."""
+    """Build the test file for promtool. `scrapes` has the metrics of a leader, a follower, a single server and a mirror."""
     parsed = {kind: parse(text) for kind, text in scrapes.items()}
     inputs = {name: list(_input(name, story, parsed, G2 if story.first_group else {})) for name, story in STORIES.items()}
     for name, story in STORIES.items():
         inputs[name] += _input(name, story.first_group, parsed, G1) if story.first_group else ()
     together = {
-        "input_series": [one for series in inputs.values() for one in series],
-        "promql_expr_test": [one for name, story in STORIES.items() for one in _expected(name, story)],
+        "input_series": [series_input for series in inputs.values() for series_input in series],
+        "promql_expr_test": [expectation for name, story in STORIES.items() for expectation in _expected(name, story)],
     }
     summaries = [
-        {"input_series": inputs[name], "alert_rule_test": [_with_annotations(name, one)]}
+        {"input_series": inputs[name], "alert_rule_test": [_with_annotations(name, firing)]}
         for name, story in STORIES.items()
-        for one in story.fires
-        if one.summary
+        for firing in story.fires
+        if firing.summary
     ]
     tests = [{"interval": f"{STEP_S}s", **test} for test in (together, *summaries)]
     return {"rule_files": [str(RULES)], "evaluation_interval": f"{STEP_S}s", "tests": tests}
@@ -382,14 +388,16 @@ def _text(labels: Mapping[str, str]) -> str:
 def _input(
     cluster: str, story: Story, scrapes: Mapping[str, Mapping[Series, float]], group: dict[str, str]
 ) -> Iterator[dict[str, str]]:
-    found: dict[tuple[str, Series], dict[float, float]] = {}
+    samples: dict[tuple[str, Series], dict[float, float]] = {}
     for minute in _MINUTES:
         for node, series, value in story.moment(scrapes, minute):
-            found.setdefault((node, series), {})[minute] = value
+            samples.setdefault((node, series), {})[minute] = value
     for event in [event for event in story.events if event.metric != FINDING]:
-        values = [dict(labels).values() for _, (name, labels) in found if name == event.metric]
-        assert any(not event.of or event.of in one for one in values), f"{cluster}: no real series for {event}"
-    for (node, (name, labels)), values in found.items():
+        values = [dict(labels).values() for _, (name, labels) in samples if name == event.metric]
+        assert any(not event.of or event.of in label_values for label_values in values), (
+            f"{cluster}: no real series for {event}"
+        )
+    for (node, (name, labels)), values in samples.items():
         target = {"job": "keelfs", "instance": f"{cluster}-{node}:7423", "cluster": cluster, "node": node}
         words = [repr(float(values[minute])) if minute in values else "stale" for minute in _MINUTES]
         # Prometheus marks a series as stale once, when it disappears.
@@ -402,20 +410,20 @@ def _labels(cluster: str, fires: Fires) -> dict[str, str]:
 
 
 def _expected(cluster: str, story: Story) -> Iterator[dict[str, Any]]:
-    """Which alerts have ever fired, and for each the first minute, the last one, and the minutes in between."""
-    ever = f'timestamp(ALERTS{{alertstate="firing", cluster="{cluster}"}})[{END}m:{STEP_S}s]'
-    questions: dict[str, Callable[[Fires], float]] = {
-        f"min_over_time({ever}) / 60": lambda one: one.begin,
-        f"(max_over_time({ever}) + {STEP_S}) / 60": lambda one: one.end,
-        f"count_over_time({ever}) * {STEP_S} / 60": lambda one: one.end - one.begin,
+    """Yield the checks of which alerts have fired, and of each alert's first minute, last minute and duration."""
+    firing_times = f'timestamp(ALERTS{{alertstate="firing", cluster="{cluster}"}})[{END}m:{STEP_S}s]'
+    checks: dict[str, Callable[[Fires], float]] = {
+        f"min_over_time({firing_times}) / 60": lambda firing: firing.begin,
+        f"(max_over_time({firing_times}) + {STEP_S}) / 60": lambda firing: firing.end,
+        f"count_over_time({firing_times}) * {STEP_S} / 60": lambda firing: firing.end - firing.begin,
     }
-    for expression, answer in questions.items():
+    for expression, expected_value in checks.items():
         samples = [
             {
-                "labels": _text({"alertname": f"KeelFS{one.alert}", "alertstate": "firing"} | _labels(cluster, one)),
-                "value": answer(one),
+                "labels": _text({"alertname": f"KeelFS{firing.alert}", "alertstate": "firing"} | _labels(cluster, firing)),
+                "value": expected_value(firing),
             }
-            for one in story.fires
+            for firing in story.fires
         ]
         yield {"expr": expression, "eval_time": f"{END}m", "exp_samples": samples}
 

@@ -21,7 +21,7 @@ from tests.kit.waiting import DEADLINE_S
 
 
 def files_of(certs: Path, name: str) -> ClientTlsFiles:
-    """The certificate is made if it is missing."""
+    """Return a client's TLS files, and create its certificate if it is missing."""
     make_missing(certs, name, (), ())
     return ClientTlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
 
@@ -37,7 +37,7 @@ def token_of(certs: Path, name: str, *, actions: bool = False, age_s: float = 0)
 
 class Served(NamedTuple):
     origin: str
-    link: str  # that it has printed
+    link: str  # the login link that the dashboard has printed
     process: Process
 
 
@@ -69,7 +69,7 @@ class Reply(NamedTuple):
 
 
 class Visitor:
-    """Keeps its cookie, and follows no redirect."""
+    """An HTTP client that keeps its cookie and does not follow redirects."""
 
     def __init__(self, origin: str, tls: ssl.SSLContext | None = None) -> None:
         self.origin, self._tls, self.cookie = origin, tls, ""
@@ -89,11 +89,11 @@ class Visitor:
         return re.findall(r'name="key" value="([^"]+)"', self.get(path).body)[0]
 
     def _request(self, method: str, path: str, body: str | None, headers: dict[str, str]) -> Reply:
-        where = urlsplit(self.origin).netloc
+        host = urlsplit(self.origin).netloc
         if self._tls is None:
-            connection = http.client.HTTPConnection(where, timeout=DEADLINE_S)
+            connection = http.client.HTTPConnection(host, timeout=DEADLINE_S)
         else:
-            connection = http.client.HTTPSConnection(where, timeout=DEADLINE_S, context=self._tls)
+            connection = http.client.HTTPSConnection(host, timeout=DEADLINE_S, context=self._tls)
         with contextlib.closing(connection):
             connection.request(method, path, body, {"Cookie": self.cookie, **headers})
             response = connection.getresponse()

@@ -1,4 +1,4 @@
-"""Reads the shipped alerts, runbook and board."""
+"""Reads the shipped alerts, runbook and Grafana dashboard."""
 
 from __future__ import annotations
 

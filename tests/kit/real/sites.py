@@ -13,14 +13,14 @@ from tests.kit.waiting import DEADLINE_S, wait_for
 
 def await_copy(owner: Cluster, mirror: Cluster) -> None:
     """Wait until the mirror has all metadata and data that the owner has now."""
-    wanted: dict[int, int] = {}
+    target_indexes: dict[int, int] = {}
 
     def has_all() -> bool:
         with contextlib.suppress(ClientError), owner.admin() as source, mirror.admin() as copy:
             for group, client in source.each_group().items():
-                client.own_volumes()  # a read, so the node has applied all that is acknowledged
-                wanted.setdefault(group, client.changelog_stat().last)
-            return all(copy.of_group(group).mirror_status().data_index >= index for group, index in wanted.items())
+                client.own_volumes()  # a read makes the node apply everything that was acknowledged
+                target_indexes.setdefault(group, client.changelog_stat().last)
+            return all(copy.of_group(group).mirror_status().data_index >= index for group, index in target_indexes.items())
         return False
 
     wait_for(has_all, "the mirror to have everything", 3 * DEADLINE_S, every_s=0.3)
@@ -28,7 +28,9 @@ def await_copy(owner: Cluster, mirror: Cluster) -> None:
 
 @contextlib.contextmanager
 def without(site: Cluster) -> Iterator[None]:
-    """Take away a site's servers, its `file://` store and its bucket, and bring them back."""
+    """Simulate the loss of a site during this context: stop its servers, and make its `file://` store and bucket
+    unavailable.
+    """
     site.stop()
     hidden = (site.home / "objects").rename(site.home / "hidden")
     (site.home / OUTAGE).touch()

@@ -1,4 +1,4 @@
-"""Disks that a test can fill, and a write that notices it."""
+"""Small disks that a test can fill, and a write that reports a full disk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 @contextmanager
 def small_disk(path: Path, size_mib: int, kind: str = "tmpfs") -> Iterator[Path]:
-    """A file system of its own, of this size: in memory, or an ext4 in a file beside it."""
+    """Mount a file system of this size at `path`: a tmpfs, or an ext4 in an image file next to `path`."""
     require("namespaces" if kind == "tmpfs" else "disks")
     path.mkdir()
     if kind == "tmpfs":
@@ -38,19 +38,19 @@ def free_bytes(path: Path) -> int:
 
 
 def fill(disk: Path, leave: int) -> None:
-    """Take all of the disk but `leave` bytes."""
+    """Fill the disk until only `leave` bytes are free."""
     with open(disk / "ballast", "ab", buffering=0) as ballast, suppress(OSError):
-        while (more := free_bytes(disk) - leave) > 0:
-            ballast.write(bytes(min(more, MIB)))
+        while (remaining := free_bytes(disk) - leave) > 0:
+            ballast.write(bytes(min(remaining, MIB)))
 
 
 def write_and_sync(path: Path, data: bytes) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
     try:
-        while data:  # a write takes what fits, and the next one is refused
+        while data:  # a short write stores what fits, and only the next write fails
             data = data[os.write(fd, data) :]
         os.fsync(fd)
     finally:
-        # What could not be stored is told by close as well; here fsync has told it.
+        # close would repeat the error that fsync has already raised.
         with suppress(OSError):
             os.close(fd)

@@ -14,18 +14,18 @@ from tests.kit.real.cluster import connect
 
 
 def spill(url: str, contents: Mapping[Path, bytes]) -> None:
-    """Write over the start of existing files on a mount, as a client of its own that sends all commits at once."""
+    """Overwrite the start of existing files on a mount with spilled data. A separate client sends all commits at once."""
 
     async def commit(files: Mapping[int, bytes]) -> None:
         meta = await connect(url)
         keys = KeySource(os.environ["KEELFS_KEY_FILE"]) if meta.settings.encryption else None
         try:
-            codec, sent = (await unlocked_keyring(meta, keys)).codec, []
+            codec, commits = (await unlocked_keyring(meta, keys)).codec, []
             for ino, data in files.items():
                 stored = codec.encode_inline(data)
                 new = pb.NewSlice(slice=await meta.slice_ids.next(), size=len(stored), len=len(data), data=stored)
-                sent.append(meta.change(pb.Request(commit_slices=pb.CommitSlices(ino=ino, slices=[new], spills=True))))
-            await asyncio.gather(*sent)
+                commits.append(meta.change(pb.Request(commit_slices=pb.CommitSlices(ino=ino, slices=[new], spills=True))))
+            await asyncio.gather(*commits)
         finally:
             await meta.close()
 

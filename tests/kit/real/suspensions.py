@@ -1,4 +1,7 @@
-"""Tokens whose revocation finds no space in the log. The servers need `prepare`; they log all other operations as usual."""
+"""Simulates token revocations that fail because the log is full.
+
+Call `prepare` before the servers start. They log all other operations as usual.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +42,14 @@ class SuspendedTokens:
         cluster.keelfs("token", "revoke", self._files["saved"], cluster.address)
 
     def refused(self) -> set[str]:
-        """Which of "unsaved" and "saved" the cluster refuses as revoked. The others must work."""
-        found = set()
+        """Return the tokens ("unsaved", "saved") that the cluster refuses as revoked. Asserts that the others work."""
+        revoked = set()
         for name, file in self._files.items():
-            done = self._cluster.keelfs("trash", "list", self._url, "--token-file", file, check=False)
-            if done.returncode:
-                assert "was revoked" in done.stderr, done.stderr
-                found.add(name)
-        return found
+            process = self._cluster.keelfs("trash", "list", self._url, "--token-file", file, check=False)
+            if process.returncode:
+                assert "was revoked" in process.stderr, process.stderr
+                revoked.add(name)
+        return revoked
 
 
 def patch() -> None:
@@ -55,10 +58,10 @@ def patch() -> None:
 
     original = Writes.submit
 
-    def submit(writes: Writes, item: Any, request: bytes | None, done: Any, *more: Any, **named: Any) -> None:
+    def submit(writes: Writes, item: Any, request: bytes | None, done: Any, *args: Any, **kwargs: Any) -> None:
         if isinstance(item.op, RevokeToken) and os.path.exists(os.environ[_FLAG]):
             done(Result(errno.ENOSPC, "no space for the log"))
         else:
-            original(writes, item, request, done, *more, **named)
+            original(writes, item, request, done, *args, **kwargs)
 
     defects.patch(Writes, submit=submit)

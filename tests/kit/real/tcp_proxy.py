@@ -1,4 +1,4 @@
-"""A TCP line that a test can cut: between a mount and its server, or its object store."""
+"""A TCP proxy that a test can cut, between a mount and its server or object store."""
 
 from __future__ import annotations
 
@@ -13,12 +13,16 @@ from tests.kit.stores.object_servers import free_port
 
 
 class Proxy:
-    """Passes TCP connections on to a port, of this machine unless said otherwise, until it is switched off. A peer that is
-    `muted` is heard of no more, while what is sent to it still arrives; what it says meanwhile is lost, so the connections have
-    to be cut then."""
+    """Forwards TCP connections to a port, by default on this machine, until it is switched off.
+
+    While `muted` is set, the target still receives data, but its replies are dropped. That corrupts the streams, so the
+    connections must be cut afterwards.
+    """
 
     def __init__(self, target: int, host: str = "127.0.0.1", enter: Callable[[], None] = lambda: None) -> None:
-        """`enter` is called on the thread that will connect to the target: it may take that to another network."""
+        """Start the proxy. `enter` runs on the thread that connects to the target, and may move it to another network
+        namespace.
+        """
         self._target = host, target
         self._enter = enter
         self._lock = threading.Lock()
@@ -30,7 +34,7 @@ class Proxy:
         self.on()
 
     def on(self) -> None:
-        """Take connections."""
+        """Start accepting connections."""
         listener = socket.socket()
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(("127.0.0.1", self.port))
@@ -45,8 +49,8 @@ class Proxy:
             _cut(accepting[0])
             accepting[1].join()
         with self._lock:
-            for one in self._open:
-                _cut(one)
+            for sock in self._open:
+                _cut(sock)
         for thread in self._serving:
             thread.join()
         self._serving.clear()
@@ -86,16 +90,16 @@ class Proxy:
             client.close()
             server.close()
 
-    def _pump(self, source: socket.socket, target: socket.socket, mutable: bool) -> None:
-        """Pass bytes on until either end is gone; then both are cut."""
+    def _pump(self, source: socket.socket, target: socket.socket, can_be_muted: bool) -> None:
+        """Forward bytes until either end closes, and then shut down both."""
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 18):
-                if not (mutable and self.muted):
+                if not (can_be_muted and self.muted):
                     target.sendall(data)
         _cut(source)
         _cut(target)
 
 
-def _cut(one: socket.socket) -> None:
+def _cut(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):
-        one.shutdown(socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)

@@ -9,7 +9,7 @@ from tests.kit.real.cluster import Cluster, keelfs
 
 
 class Team:
-    """`whole` is its directory on the administrator's mount."""
+    """A tenant with its own directory, grant and token. `whole` is that directory on the administrator's mount."""
 
     def __init__(self, cluster: Cluster, name: str, *terms: object) -> None:
         self.cluster, self.name = cluster, name
@@ -30,8 +30,11 @@ class Team:
         return self.cluster.mount(self.name + suffix, *translate(f"token_file={self.token}").arguments, url=self.url)
 
     def was_honest(self) -> None:
-        """Unmount. The server logs the first refusals of each name."""
+        """Unmount, and assert that the server denied this team nothing and that the mount logged no unexpected warning.
+
+        The server logs the first refusals of each identity, so any denial would be in its log.
+        """
         self.cluster.unmount(self.name)
-        assert not [one for one in self.cluster.log("n1").splitlines() if "access denied" in one and f"{self.name}/" in one]
-        complaints = [one for one in self.cluster.log(self.name).splitlines() if "[warning" in one or "[error" in one]
-        assert not [one for one in complaints if "metadata service is lost" not in one]
+        assert not [line for line in self.cluster.log("n1").splitlines() if "access denied" in line and f"{self.name}/" in line]
+        complaints = [line for line in self.cluster.log(self.name).splitlines() if "[warning" in line or "[error" in line]
+        assert not [line for line in complaints if "metadata service is lost" not in line]

@@ -17,12 +17,12 @@ _VARIABLE = "KEELFS_TEST_USER"
 
 
 def keelfs_as(user: User, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run a command. Root runs it as in a container, where no mount has left a record."""
+    """Run a command as `user`. Even root finds no record of the mount, as in a container."""
     require("other-users")
     env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "KEELFS_DEBUG": "1", _VARIABLE: json.dumps(user)}
-    done = zygote().run([*map(str, arguments)], env, "", "", patch=__name__)
-    assert not (check and done.returncode), f"keelfs {arguments} as {user}: {done.stderr}"
-    return done
+    process = zygote().run([*map(str, arguments)], env, "", "", patch=__name__)
+    assert not (check and process.returncode), f"keelfs {arguments} as {user}: {process.stderr}"
+    return process
 
 
 def patch() -> None:

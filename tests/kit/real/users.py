@@ -1,4 +1,4 @@
-"""Three people who are not root, and doing something as one of them: a forked process with their ids and groups."""
+"""Three unprivileged users, and helpers that run a function in a forked process with a user's IDs and groups."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ USERS = (ALICE, BOB, CAROL)
 
 
 def become(user: User) -> None:
-    """Give this process the user's ids and groups, for good."""
+    """Permanently switch this process to the user's IDs and groups."""
     os.setgroups(user.groups)
     os.setresgid(user.gid, user.gid, user.gid)
     os.setresuid(user.uid, user.uid, user.uid)
 
 
 def outcome(act: Callable[[], Any]) -> Any:
-    """What `act` gives, or "E..." when it fails."""
+    """Return the result of `act` or, if it raises OSError, the name of the errno."""
     try:
         return act()
     except OSError as error:
@@ -39,16 +39,16 @@ def outcome(act: Callable[[], Any]) -> Any:
 
 
 def as_user(user: User, act: Callable[[], Any]) -> Any:
-    """The outcome of `act`, by way of JSON."""
+    """Run `act` as `user` in a forked process, and return its `outcome`, which must be JSON serializable."""
     require("other-users")
     return Fork(lambda: become(user) or outcome(act)).result()
 
 
 def refusal_to(user: User, act: Callable[[], object]) -> int:
-    """The errno that `act` gives this user, 0 if none."""
+    """Run `act` as `user`, and return the errno with which it fails, or 0."""
 
-    def tried() -> None:
+    def discard_result() -> None:
         act()
 
-    answer = as_user(user, tried)
+    answer = as_user(user, discard_result)
     return 0 if answer is None else int(getattr(errno, answer))

@@ -1,4 +1,4 @@
-"""Starts `keelfs` processes without loading the program anew each time.
+"""Starts `keelfs` processes without loading the program again each time.
 
 A helper process imports everything once and forks for each command. The child does what `keelfs ...` does: the same main(),
 with its own environment, streams, session and exit code. Loading the program takes a second of CPU time, a fork some
@@ -35,12 +35,13 @@ from tests.kit.real import zygote_command
 from tests.kit.real.zygote_command import OWN_NAMESPACES, SOCKET, send
 
 COMMAND_S: Final = 600.0
-#: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
+#: If this variable is set, `-d` and `keelfs up` start the installed program. Otherwise the helper forks their children too.
 REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
-#: This variable names modules like `patch`, but for the programs that a command starts too. Spaces separate them.
+#: This variable lists patch modules, separated by spaces. Unlike the argument `patch`, they also apply to the programs that a
+#: command starts.
 INHERITED_PATCH: Final = "KEELFS_TEST_PATCH"
 _REQUEST_BYTES: Final = 128 << 10
-_COMMAND_LINE_BYTES: Final = 4096  # children write their own over the helper's
+_COMMAND_LINE_BYTES: Final = 4096  # space for children to overwrite the helper's command line
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
@@ -60,7 +61,9 @@ _ON_DEMAND: Final = (
 
 
 class Child:
-    """As much of subprocess.Popen as a test needs. The helper reports the process number, and at its end the exit code."""
+    """The subset of subprocess.Popen that tests need. The helper writes the PID, and later the exit code, to the pipe
+    `reports`.
+    """
 
     def __init__(self, arguments: Sequence[str], reports: int) -> None:
         self.args = arguments
@@ -69,11 +72,11 @@ class Child:
         (self.pid,) = _NUMBER.unpack(self._reports.read(_NUMBER.size))
 
     def __del__(self) -> None:
-        """A test that failed has not waited for it. The next one must not get the warning."""
+        """Close the pipe. A failed test may not have called `wait`, and the ResourceWarning would then hit the next test."""
         self._reports.close()
 
     def wait(self, timeout: float | None = None) -> int:
-        """Raises subprocess.TimeoutExpired."""
+        """Wait for the process and return its exit code. Raises subprocess.TimeoutExpired after `timeout` seconds."""
         if self.returncode is None:
             if not select.select([self._reports], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0)
@@ -89,7 +92,7 @@ class Child:
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
@@ -100,16 +103,25 @@ class Child:
 
 
 class Zygote:
-    """The test's end; any thread may use it. `through`: a module that runs the helper, with its arguments."""
+    """A thread-safe handle on the helper process. `wrapper` optionally names a module that runs the helper, with
+    its arguments.
+    """
 
-    def __init__(self, *through: str) -> None:
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+    def __init__(self, *wrapper: str) -> None:
+        self._socket, helper_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with helper_socket:
             self._helper = subprocess.Popen(
-                [sys.executable, "-m", *through, "tests.kit.real.zygote", str(theirs.fileno()), " " * _COMMAND_LINE_BYTES],
+                [
+                    sys.executable,
+                    "-m",
+                    *wrapper,
+                    "tests.kit.real.zygote",
+                    str(helper_socket.fileno()),
+                    " " * _COMMAND_LINE_BYTES,
+                ],
                 cwd=Path(__file__).parents[3],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[helper_socket.fileno()],
                 start_new_session=True,
             )
         self._programs = tempfile.TemporaryDirectory(dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp"))
@@ -129,16 +141,20 @@ class Zygote:
         env: Mapping[str, str],
         network: str,
         streams: Sequence[int],
-        *more: int,
+        *extra_fds: int,
         patch: str = "",
     ) -> Child:
-        """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
-        standard input, output and error; `more`: other descriptors that it has under the same numbers. `patch`: a module
-        whose patch() it calls first."""
+        """Start `keelfs ARGUMENTS` in a new session.
+
+        - `network` is the path of a network namespace, or "" for the current one.
+        - `streams` are standard input, output and error.
+        - `extra_fds` are other descriptors, which the process gets under the same numbers.
+        - `patch` is a module whose patch() the process calls first.
+        """
         namespaces, requests = (network,) if network else (), self._socket.fileno()
         if REAL not in env:
-            env, more = {**env, SOCKET: str(requests)}, (*more, requests)
-        reports = send(requests, namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch)
+            env, extra_fds = {**env, SOCKET: str(requests)}, (*extra_fds, requests)
+        reports = send(requests, namespaces, [*streams], [*extra_fds], arguments=[*arguments], env=dict(env), patch=patch)
         return Child(arguments, reports)
 
     def run(
@@ -146,12 +162,12 @@ class Zygote:
         arguments: Sequence[str],
         env: Mapping[str, str],
         network: str,
-        said: str,
+        input_text: str,
         patch: str = "",
     ) -> subprocess.CompletedProcess[str]:
-        """`keelfs ARGUMENTS` to its end, with `said` on standard input."""
+        """Run `keelfs ARGUMENTS` to completion, with `input_text` on standard input."""
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-            stdin.write(said.encode())
+            stdin.write(input_text.encode())
             stdin.seek(0)
             streams = [file.fileno() for file in (stdin, out, err)]
             code = self.start(arguments, env, network, streams, patch=patch).wait(COMMAND_S)
@@ -162,7 +178,7 @@ class Zygote:
         return subprocess.CompletedProcess(["keelfs", *arguments], code, *texts)
 
     def close(self) -> None:
-        self._socket.shutdown(socket.SHUT_RDWR)  # a server that a script has left behind has a copy
+        self._socket.shutdown(socket.SHUT_RDWR)  # closing is not enough: a leftover server may hold a copy
         self._socket.close()
         self._helper.wait()
         self._programs.cleanup()
@@ -170,12 +186,12 @@ class Zygote:
 
 @functools.cache
 def zygote() -> Zygote:
-    """The one of this test run (tests/conftest.py closes it)."""
+    """Return the zygote of this test run. tests/conftest.py closes it."""
     return Zygote()
 
 
 def serve(requests: socket.socket) -> None:
-    """The helper, until the test's end of the socket is closed."""
+    """Run the helper until the test closes its end of the socket."""
     import keelfs.cli.main
     import keelfs.fuseclient.mount
     import keelfs.metaserver.server
@@ -183,10 +199,10 @@ def serve(requests: socket.socket) -> None:
 
     assert all((keelfs.objects.cloud.connection, keelfs.fuseclient.mount, keelfs.metaserver.server, keelfs.cli.main.make_app()))
     for package in map(importlib.import_module, _ON_DEMAND):
-        for found in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
-            importlib.import_module(found.name)
+        for module in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
+            importlib.import_module(module.name)
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervising children automatically
     while True:
         message, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
         if not message:
@@ -195,13 +211,13 @@ def serve(requests: socket.socket) -> None:
         parser_of(command_in(request["arguments"]))
         if os.fork() == 0:
             requests.close()
-            attend(request, *fds)
+            supervise(request, *fds)
         for fd in fds:
             os.close(fd)
 
 
 def command_in(arguments: Sequence[str]) -> tuple[str, ...]:
-    """The first words, as far as they name a command."""
+    """Return the leading arguments that name a command."""
     from keelfs.cli.command_table import COMMANDS
 
     count = 0
@@ -212,7 +228,7 @@ def command_in(arguments: Sequence[str]) -> tuple[str, ...]:
 
 @functools.cache
 def parser_of(command: tuple[str, ...]) -> object:
-    """What typer makes of a command's signature. That takes as long as most commands, so the helper does it once."""
+    """Build typer's parser for a command. That takes as long as most commands do, so the helper caches it."""
     import typer.main
 
     from keelfs.cli.main import make_app
@@ -220,8 +236,8 @@ def parser_of(command: tuple[str, ...]) -> object:
     return typer.main.get_command(make_app(command))
 
 
-def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
-    """Start the command, report its number, wait for its end, report its exit code."""
+def supervise(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
+    """Start the command and report its PID, then wait for it and report its exit code."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
     current = {os.stat(path).st_ino for path in OWN_NAMESPACES}  # even entering these would need CAP_SYS_ADMIN
@@ -233,7 +249,7 @@ def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     pid = os.fork()
     if pid == 0:
         os.setsid()
-        os.write(reports, _NUMBER.pack(os.getpid()))  # the number that it has in its own namespace
+        os.write(reports, _NUMBER.pack(os.getpid()))  # the PID in its own namespace
         os.close(reports)
         become(request, *fds)
         run_main()
@@ -253,18 +269,19 @@ def become(request: dict[str, Any], *fds: int) -> None:
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["keelfs", *request["arguments"]]
-    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])  # of the arguments, proc(5)
+    # arg_start and arg_end, proc(5).
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
     line = b"\0".join(map(os.fsencode, [sys.executable, "-m", *sys.argv]))[: end - start - 1]
     ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
-    wanted = (0, 1, 2, *request["more"])
-    free = max(*wanted, *fds) + 1
-    kept = [os.dup2(fd, free + at) for at, fd in enumerate(fds)]  # so that none takes the place of another
+    target_fds = (0, 1, 2, *request["more"])
+    first_free = max(*target_fds, *fds) + 1
+    moved_fds = [os.dup2(fd, first_free + index) for index, fd in enumerate(fds)]  # so that no dup2 below overwrites one
     for fd in fds:
         os.close(fd)
-    for fd, number in zip(kept, wanted, strict=True):
+    for fd, number in zip(moved_fds, target_fds, strict=True):
         os.dup2(fd, number, inheritable=number <= 2)
         os.close(fd)
-    if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
+    if "PYTHONUNBUFFERED" not in os.environ:  # the helper may be unbuffered, which would hide a missing flush
         sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
     for patch in filter(None, (*os.environ.get(INHERITED_PATCH, "").split(), request.get("patch"))):
         importlib.import_module(patch).patch()
@@ -274,34 +291,36 @@ def become(request: dict[str, Any], *fds: int) -> None:
 
 
 def fork_background_commands(umask: int) -> None:
-    """What `-d` and `keelfs up` start comes from the zygote too."""
+    """Make `-d` and `keelfs up` fork their children from the zygote too."""
 
     def start(command: list[str], *, stdout: IO[bytes] | None, pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
         arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])
-        with open(os.devnull, "rb") as nothing:
+        with open(os.devnull, "rb") as devnull:
             output = [1, 2] if stdout is None else [stdout.fileno()] * 2
-            streams, more = [nothing.fileno(), *output], [requests, *pass_fds]
-            return Child(arguments, send(requests, OWN_NAMESPACES, streams, more, arguments=arguments, env=env, umask=umask))
+            streams, extra_fds = [devnull.fileno(), *output], [requests, *pass_fds]
+            return Child(
+                arguments, send(requests, OWN_NAMESPACES, streams, extra_fds, arguments=arguments, env=env, umask=umask)
+            )
 
     vars(sys.modules["keelfs.base.background"])["subprocess"] = SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)
 
 
 def run_main() -> NoReturn:
-    """Run the command and exit as Python would, but without taking the program apart, which takes longer than most commands."""
+    """Run the command and exit as Python would, but skip the interpreter's shutdown, which takes longer than most commands."""
     import typer.main
 
     import keelfs.cli.main
     from keelfs.cli.command_table import COMMANDS, CommandEntry
 
     command = command_in(sys.argv[1:])
-    if isinstance(COMMANDS.get(" ".join(command)), CommandEntry):  # a list may still have to build its commands
+    if isinstance(COMMANDS.get(" ".join(command)), CommandEntry):  # a group may still have to build its subcommands
         parser = parser_of(command)
         typer.main.get_command = lambda _: parser
     code: object = 1
     try:
         keelfs.cli.main.main()
-    except SystemExit as done:
-        code = done.code
+    except SystemExit as system_exit:
+        code = system_exit.code
     except BaseException:
         traceback.print_exc()
     sys.stdout.flush()

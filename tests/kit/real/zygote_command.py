@@ -1,4 +1,4 @@
-"""The `keelfs` command of shell scripts in tests: it has the zygote run its arguments, and exits as they do.
+"""The `keelfs` command for shell scripts in tests. It passes its arguments to the zygote, and exits with the command's code.
 
 The command gets this process's namespaces, directory, umask, environment and descriptors. This file imports only built-in
 modules, because it exists to start fast.
@@ -15,18 +15,18 @@ SOCKET = "KEELFS_TEST_ZYGOTE"
 OWN_NAMESPACES = ("/proc/self/ns/pid", "/proc/self/ns/mnt", "/proc/self/ns/net", "/proc/self/ns/uts")
 
 
-def send(requests: int, namespaces: tuple[str, ...], streams: list[int], more: list[int], **request: object) -> int:
-    """Ask for a command, as `Zygote.start` describes. Returns a pipe that gives its process number and then its exit code."""
-    reports, theirs = posix.pipe()
-    opened = [theirs, *(posix.open(path, posix.O_RDONLY) for path in namespaces)]
-    message = marshal.dumps(request | {"directory": posix.getcwd(), "namespaces": len(namespaces), "more": more})
-    rights = b"".join(fd.to_bytes(4, sys.byteorder) for fd in (*opened, *streams, *more))
+def send(requests: int, namespaces: tuple[str, ...], streams: list[int], extra_fds: list[int], **request: object) -> int:
+    """Ask the zygote to start a command; see `Zygote.start`. Returns a pipe that delivers the PID and then the exit code."""
+    reports, write_fd = posix.pipe()
+    owned_fds = [write_fd, *(posix.open(path, posix.O_RDONLY) for path in namespaces)]
+    message = marshal.dumps(request | {"directory": posix.getcwd(), "namespaces": len(namespaces), "more": extra_fds})
+    rights = b"".join(fd.to_bytes(4, sys.byteorder) for fd in (*owned_fds, *streams, *extra_fds))
     socket = _socket.socket(fileno=requests)
     try:
         socket.sendmsg([message], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
     finally:
         socket.detach()
-        for fd in opened:
+        for fd in owned_fds:
             posix.close(fd)
     return reports
 
@@ -41,10 +41,12 @@ def is_open(fd: int) -> bool:
 
 def main() -> int:
     env = {name.decode(): value.decode() for name, value in posix.environ.items()}
-    more = [fd for fd in map(int, posix.listdir("/proc/self/fd")) if fd > 2 and is_open(fd)]  # the listing's own is closed
-    passed_on = (_signal.SIGHUP, _signal.SIGINT, _signal.SIGTERM)
-    _signal.pthread_sigmask(_signal.SIG_BLOCK, passed_on)  # until there is a process to pass them to
-    reports = send(int(env[SOCKET]), OWN_NAMESPACES, [0, 1, 2], more, arguments=sys.argv[1:], env=env, umask=posix.umask(0))
+    extra_fds = [fd for fd in map(int, posix.listdir("/proc/self/fd")) if fd > 2 and is_open(fd)]  # skips the fd of listdir
+    forwarded_signals = (_signal.SIGHUP, _signal.SIGINT, _signal.SIGTERM)
+    _signal.pthread_sigmask(_signal.SIG_BLOCK, forwarded_signals)  # until there is a process to pass them to
+    reports = send(
+        int(env[SOCKET]), OWN_NAMESPACES, [0, 1, 2], extra_fds, arguments=sys.argv[1:], env=env, umask=posix.umask(0)
+    )
 
     def report() -> int:
         if not (number := posix.read(reports, 4)):
@@ -52,9 +54,9 @@ def main() -> int:
         return int.from_bytes(number, sys.byteorder, signed=True)
 
     pid = report()
-    for number in passed_on:
+    for number in forwarded_signals:
         _signal.signal(number, lambda number, _: posix.kill(pid, number))
-    _signal.pthread_sigmask(_signal.SIG_UNBLOCK, passed_on)
+    _signal.pthread_sigmask(_signal.SIG_UNBLOCK, forwarded_signals)
     code = report()
     return code if code >= 0 else 128 - code
 

@@ -24,6 +24,7 @@ def fsck(node: StoppedNode, **options: bool) -> Findings:
 
 def edit(scene: Scene, *corruptions: Corruption) -> None:
     with contextlib.closing(Editor(scene)) as editor:
-        for one in corruptions:
-            with contextlib.suppress(*((Gone, CorruptState) if len(corruptions) > 1 else ())):  # another one was there first
-                one.edit(editor)
+        for corruption in corruptions:
+            # An earlier corruption may have removed or damaged the record that this one edits.
+            with contextlib.suppress(*((Gone, CorruptState) if len(corruptions) > 1 else ())):
+                corruption.edit(editor)

@@ -1,7 +1,7 @@
 """Corruptions that a bad disk or a bug may cause: each with the invariant that must detect it, and the data it destroys.
 
-`lost`: paths whose contents the corruption itself destroyed. `moved`: those that have no name any more, and are to be found in
-lost+found. Everything else must be where it was, with what it held.
+`lost` lists the paths whose contents the corruption destroys. `moved` lists the paths that lose their names, and must appear in
+lost+found after the repair. Everything else must keep its path and contents.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def corrupts(number: int, *, lost: tuple[str, ...] = (), moved: tuple[str, ...] 
 
 
 @corrupts(1)
-def a_key_that_is_none(edit: Editor) -> None:
+def a_key_of_an_unknown_kind(edit: Editor) -> None:
     edit.put(b"?junk", b"junk")
 
 
@@ -91,7 +91,7 @@ def a_directory_is_gone(edit: Editor) -> None:
 
 
 @corrupts(2)
-def an_entry_leads_elsewhere(edit: Editor) -> None:
+def an_entry_names_a_wrong_inode(edit: Editor) -> None:
     key, _ = edit.entry("d/big")
     edit.put(key, codec.encode_dentry(edit.ino["d/big"] ^ 64, 8, codec.decode_dentry(edit.get(key)).cookie))
 
@@ -130,7 +130,7 @@ def a_directory_lost_its_name(edit: Editor) -> None:
 
 @corrupts(3)
 def one_of_two_names_is_gone(edit: Editor) -> None:
-    """The other one is enough: nothing says where the file was besides."""
+    """Remove the directory entry of one of a file's two hard links."""
     edit.drop(edit.entry("e/twice")[0])
 
 
@@ -160,7 +160,7 @@ def an_entry_that_is_not_listed(edit: Editor) -> None:
 
 
 @corrupts(5)
-def two_entries_of_one_cookie(edit: Editor) -> None:
+def two_entries_with_the_same_cookie(edit: Editor) -> None:
     key, _ = edit.entry("d/big")
     _, other = edit.entry("d/small")
     edit.put(key, codec.encode_dentry(edit.ino["d/big"], 8, keys.number_at(other, 9)))
@@ -192,7 +192,7 @@ def a_file_with_another_parent(edit: Editor) -> None:
 
 
 @corrupts(7)
-def names_by_directory_are_gone(edit: Editor) -> None:
+def missing_link_record_of_a_hard_link(edit: Editor) -> None:
     edit.drop(keys.link(edit.ino["d/twice"], edit.ino["d"]))
 
 
@@ -203,12 +203,12 @@ def an_orphan_without_its_mark(edit: Editor) -> None:
 
 @corrupts(8)
 def a_living_file_marked_as_an_orphan(edit: Editor) -> None:
-    """It would be reaped."""
+    """Mark a file that still has a name as an orphan. Without a repair, it would be reaped."""
     edit.put(keys.orphan(edit.ino["d/big"]), orphan_mark.encode())
 
 
 @corrupts(9)
-def cookies_would_be_given_again(edit: Editor) -> None:
+def cookies_would_be_reused(edit: Editor) -> None:
     edit.change("d", next_cookie=3)
 
 
@@ -237,13 +237,13 @@ def a_file_shorter_than_its_contents(edit: Editor) -> None:
 
 @corrupts(11)
 def an_extent_longer_than_its_slice(edit: Editor) -> None:
-    (one,) = extents.decode(edit.get(edit.chunk("d/big")))
-    edit.put(edit.chunk("d/big"), extents.encode([one._replace(length=one.length + 1)]))
+    (extent,) = extents.decode(edit.get(edit.chunk("d/big")))
+    edit.put(edit.chunk("d/big"), extents.encode([extent._replace(length=extent.length + 1)]))
 
 
 @corrupts(12)
 def a_shared_slice_with_one_owner(edit: Editor) -> None:
-    """It would be deleted with the first of them."""
+    """Drop a shared slice's reference count. Without a repair, the slice would be deleted with the first of its files."""
     edit.drop(keys.slice_refs(edit.slice["d/big"]))
 
 
@@ -258,14 +258,14 @@ def inline_bytes_are_gone(edit: Editor) -> None:
 
 
 @corrupts(13)
-def inline_bytes_of_nobody(edit: Editor) -> None:
+def inline_bytes_without_a_file(edit: Editor) -> None:
     edit.put(keys.inline(edit.slice["d/small"] + 50), b"x")
 
 
 @corrupts(13)
 def an_inline_slice_said_to_be_in_objects(edit: Editor) -> None:
-    (one,) = extents.decode(edit.get(edit.chunk("d/small")))
-    edit.put(edit.chunk("d/small"), extents.encode([one._replace(inline=False)]))
+    (extent,) = extents.decode(edit.get(edit.chunk("d/small")))
+    edit.put(edit.chunk("d/small"), extents.encode([extent._replace(inline=False)]))
 
 
 # --- volumes, numbers, clients ----------------------------------------------------------------------------------------
@@ -277,17 +277,17 @@ def a_volume_with_a_wrong_usage(edit: Editor) -> None:
 
 
 @corrupts(15)
-def inode_numbers_would_be_given_again(edit: Editor) -> None:
+def inode_numbers_would_be_reused(edit: Editor) -> None:
     edit.put(keys.NEXT_INO, codec.encode_counter(4))
 
 
 @corrupts(15)
-def slice_numbers_would_be_given_again(edit: Editor) -> None:
+def slice_numbers_would_be_reused(edit: Editor) -> None:
     edit.put(keys.NEXT_SLICE, codec.encode_counter(1))
 
 
 @corrupts(16)
-def a_session_without_what_it_acknowledged(edit: Editor) -> None:
+def a_session_without_its_acknowledged_seq(edit: Editor) -> None:
     edit.drop(keys.session_acked(edit.scene.session))
 
 
@@ -297,7 +297,7 @@ def an_allocation_of_numbers_in_use(edit: Editor) -> None:
 
 
 @corrupts(36)
-def slice_numbers_of_nobody(edit: Editor) -> None:
+def slice_numbers_of_a_missing_session(edit: Editor) -> None:
     edit.put(keys.slice_allocation(edit.scene.session + 7), codec.encode_ranges([(1, 50)]))
 
 
@@ -312,7 +312,7 @@ def a_link_without_target(edit: Editor) -> None:
 
 
 @corrupts(20)
-def a_volume_that_nobody_finds(edit: Editor) -> None:
+def a_volume_missing_from_the_name_index(edit: Editor) -> None:
     edit.drop(keys.volume_name("vol"))
 
 
@@ -322,34 +322,34 @@ def a_volume_without_its_root(edit: Editor) -> None:
 
 
 @corrupts(21)
-def a_list_with_wrong_uses(edit: Editor) -> None:
-    held = codec.decode_acl(edit.get(keys.acl(1)))
-    edit.put(keys.acl(1), codec.encode_acl(held.volume, 9, held.value))
+def an_acl_with_a_wrong_use_count(edit: Editor) -> None:
+    stored_acl = codec.decode_acl(edit.get(keys.acl(1)))
+    edit.put(keys.acl(1), codec.encode_acl(stored_acl.volume, 9, stored_acl.value))
 
 
 @corrupts(21)
-def a_list_of_another_volume(edit: Editor) -> None:
-    held = codec.decode_acl(edit.get(keys.acl(1)))
-    edit.put(keys.acl(1), codec.encode_acl(held.volume + 1, held.uses, held.value))
+def an_acl_of_another_volume(edit: Editor) -> None:
+    stored_acl = codec.decode_acl(edit.get(keys.acl(1)))
+    edit.put(keys.acl(1), codec.encode_acl(stored_acl.volume + 1, stored_acl.uses, stored_acl.value))
 
 
 @corrupts(21)
-def a_list_that_is_gone(edit: Editor) -> None:
+def an_acl_is_gone(edit: Editor) -> None:
     edit.drop(keys.acl(1))
 
 
 @corrupts(22)
-def a_list_that_is_not_found(edit: Editor) -> None:
+def an_acl_missing_from_the_digest_index(edit: Editor) -> None:
     edit.drop(keys.acl_number(acl_store.digest(1, ACL)))
 
 
 @corrupts(23)
-def a_mode_that_says_more_than_the_list(edit: Editor) -> None:
+def a_mode_that_allows_more_than_the_acl(edit: Editor) -> None:
     edit.change("d/small", mode=0o100666)
 
 
 @corrupts(24)
-def a_file_with_a_default_list(edit: Editor) -> None:
+def a_file_with_a_default_acl(edit: Editor) -> None:
     edit.change("d/big", default_acl=2)
 
 
@@ -361,12 +361,12 @@ def a_lock_that_the_index_lacks(edit: Editor) -> None:
 @corrupts(26)
 def locks_that_exclude_each_other(edit: Editor) -> None:
     key = keys.locks(edit.ino["d/big"], 0)
-    held = locks.decode(edit.get(key))
-    edit.put(key, locks.encode(held._replace(held=(held.held[0], held.held[0]._replace(owner=9)))))
+    file_locks = locks.decode(edit.get(key))
+    edit.put(key, locks.encode(file_locks._replace(held=(file_locks.held[0], file_locks.held[0]._replace(owner=9)))))
 
 
 @corrupts(27)
-def a_directory_that_holds_more_than_it_says(edit: Editor) -> None:
+def a_directory_that_has_more_bytes_than_its_account(edit: Editor) -> None:
     key = keys.tree(edit.ino["d"])
     edit.put(key, codec.encode_account(codec.decode_account(edit.get(key))._replace(bytes=0)))
 
@@ -377,7 +377,7 @@ def a_directory_without_account(edit: Editor) -> None:
 
 
 @corrupts(28)
-def a_user_who_holds_nothing_it_seems(edit: Editor) -> None:
+def a_user_account_with_too_little_usage(edit: Editor) -> None:
     edit.put(keys.owner(1, keys.USER, 0), codec.encode_account(KeptAccount(0, 0, 1, 0, None, 0, False)))
 
 

@@ -1,4 +1,4 @@
-"""Makes a read of the server in this process run for ever."""
+"""Makes a read of the server in this process run forever."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ def burn(seconds: float) -> None:
 
 
 def make_endless(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """A readlink never ends. Returns the list of the sessions that have sent one."""
-    real, tried = Queries.answer, []
+    """Make each readlink stall the server. Returns a list that collects the sessions that send one."""
+    real_answer, sessions = Queries.answer, []
 
     def answer(self: Queries, session: Any, stream: Any, request: pb.Request, kind: str) -> None:
         if kind == "readlink":
-            tried.append(session.id)
+            sessions.append(session.id)
             burn(60)
-        real(self, session, stream, request, kind)
+        real_answer(self, session, stream, request, kind)
 
     monkeypatch.setattr(Queries, "answer", answer)
     monkeypatch.setattr(watchdog, "STALL_S", 0.2)
-    return tried
+    return sessions

@@ -15,7 +15,7 @@ from keelfs.raft.errors import Refused
 from keelfs.raft.membership import Member, Membership
 
 CLUSTER = "11111111-1111-1111-1111-111111111111"
-#: The entries that are so new that a node may still lack them.
+#: The number of entries that are so recent that a healthy node may still lack them.
 NEW_ENTRIES = 5
 
 
@@ -34,7 +34,10 @@ def admin_of(name: str) -> str:
 
 @dataclass
 class FakeCluster:
-    """`leader` "" = none. Nodes in `silent` do not answer, those in `cut` are not connected to the leader."""
+    """The state of a fake cluster.
+
+    `leader` is "" if there is none. Nodes in `silent` do not answer, and nodes in `cut` are disconnected from the leader.
+    """
 
     membership: Membership
     leader: str = "n1"
@@ -45,13 +48,14 @@ class FakeCluster:
     silent: set[str] = field(default_factory=set)
     cut: set[str] = field(default_factory=set)
     read_only: dict[str, str] = field(default_factory=dict)
-    stale: dict[str, tuple[str, int]] = field(default_factory=dict)  # who they take for the leader, and in which term
+    # By node: its outdated view of the leader and the term.
+    stale: dict[str, tuple[str, int]] = field(default_factory=dict)
     clusters: dict[str, str] = field(default_factory=dict)
     disks: dict[str, str] = field(default_factory=dict)
     digests: dict[str, bytes] = field(default_factory=dict)
     images: dict[str, admin_pb2.ImageProgress] = field(default_factory=dict)
     evidence: dict[str, dict[str, Any]] = field(default_factory=dict)
-    unseen: set[str] = field(default_factory=set)  # they work, but do not answer the caller
+    unseen: set[str] = field(default_factory=set)  # healthy nodes that the caller cannot reach
     ranges: int = 1  # the marker n ends at the key bytes([n])
     wrong_in: int | None = None  # the only marker at which `digests` apply
     calls: list[str] = field(default_factory=list)
@@ -74,7 +78,7 @@ class FakeNode:
         self._name = name
 
     def _answer(self, call: str) -> tuple[str, int]:
-        """Who leads in which term, as this node believes."""
+        """Record a call and fail it if so configured. Returns this node's view of the leader and the term."""
         cluster = self._cluster
         cluster.calls.append(f"{self._name} {call}")
         if self._name in cluster.silent | cluster.unseen:
@@ -124,10 +128,12 @@ class FakeNode:
         return reply
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
-        return self._change("add", lambda now: membership.add(now, Member(name, incarnation, peer, client, admin, False)))
+        return self._change(
+            "add", lambda current: membership.add(current, Member(name, incarnation, peer, client, admin, False))
+        )
 
     def promote_member(self, name: str) -> admin_pb2.MembersReply:
-        return self._change("promote", lambda now: membership.promote(now, name))
+        return self._change("promote", lambda current: membership.promote(current, name))
 
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
         self._answer("mark")
@@ -150,13 +156,13 @@ class FakeNode:
 
 
 def refusal(number: int, *, times: int, of: str) -> Callable[[str], None]:
-    """Refuse this call so often."""
-    left = times
+    """Return a `FakeCluster.refuse` hook that fails the call `of` with the errno `number`, the first `times` times."""
+    remaining = times
 
     def refuse(call: str) -> None:
-        nonlocal left
-        if call == of and left:
-            left -= 1
+        nonlocal remaining
+        if call == of and remaining:
+            remaining -= 1
             raise ClientError(errno.errorcode[number], errno=number)
 
     return refuse

@@ -1,9 +1,9 @@
 """A disk in memory that loses power, fills up and fails: keelfs.raft.log.disk.Disk with every fault that the log must survive.
 
-What reads see (the page cache) and what a power loss leaves are kept apart. `plan(n, fault)` makes the n-th change from now go
-wrong. After PowerLoss, `rebooted` gives the disk as it comes up again: each 512-byte piece of a write that was under way has
-landed, or not, or in part; names changed since the last directory sync are kept up to some point. `killed` gives the disk as
-the next process finds it when only the process died.
+The page cache, which reads see, is separate from the durable data, which survives a power loss. `plan(n, fault)` makes the n-th
+change from now fail. After a PowerLoss, `rebooted` returns the disk as it comes up again. Each 512-byte sector of an unfinished
+write is then written fully, partly or not at all, and only a prefix of the name changes since the last directory sync survives.
+`killed` returns the disk as the next process finds it if only the process has died.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ SECTOR = 512
 
 
 class PowerLoss(BaseException):
-    """Not an Exception: no error handling may hold it up."""
+    """A simulated power loss. It is not an Exception, so that error handlers do not catch it."""
 
 
 class Fault(Enum):
     POWER = "power"
     NO_SPACE = "no space"  # part of the data is written, then ENOSPC
-    SYNC_FAILS = "sync fails"  # reads see the data, the disk does not have it, and the cache forgot that it should: EIO
+    SYNC_FAILS = "sync fails"  # EIO; reads see the data, but the cache is marked clean and never writes it
 
 
 @dataclass
 class MemoryFile:
     durable: bytearray = field(default_factory=bytearray)
     cached: bytearray = field(default_factory=bytearray)
-    dirty: set[int] = field(default_factory=set)  # sectors written to the cache that the disk may have or not
+    dirty: set[int] = field(default_factory=set)  # cached sectors that may or may not have reached the disk
 
     def touch(self, data: bytes, offset: int) -> list[int]:
-        """Write into the cache; the sectors that this changes."""
+        """Write into the cache, and return the sectors that this changes."""
         if len(self.cached) < offset + len(data):
             self.cached.extend(bytes(offset + len(data) - len(self.cached)))
         self.cached[offset : offset + len(data)] = data
         return list(range(offset // SECTOR, -(-(offset + len(data)) // SECTOR)))
 
     def land(self, sector: int, size: int = SECTOR) -> None:
-        """The first `size` bytes of a sector reach the disk."""
+        """Make the first `size` bytes of a sector durable."""
         start = sector * SECTOR
         piece = self.cached[start : start + size]
         if len(self.durable) < len(self.cached):
@@ -52,7 +52,7 @@ class MemoryFile:
 class FaultyDisk:
     def __init__(self) -> None:
         self.names: dict[str, MemoryFile] = {}
-        self.history: list[dict[str, MemoryFile]] = [{}]  # the last durable names, then what they became since
+        self.history: list[dict[str, MemoryFile]] = [{}]  # the durable names, then their state after each later change
         self.writes: list[tuple[str, int, int]] = []  # every completed write: path at opening, offset, size
         self.before_write: Callable[[], None] = lambda: None
         self._handles: dict[int, tuple[str, MemoryFile]] = {}
@@ -66,11 +66,11 @@ class FaultyDisk:
     # -- faults --------------------------------------------------------------------------------------------------------------
 
     def plan(self, changes: int, fault: Fault, part: float = 0.5) -> None:
-        """The `changes`-th change from now fails; of a write that runs out of space, `part` is written."""
+        """Make the `changes`-th change from now fail. A write that runs out of space stores the fraction `part` of its data."""
         self._countdown, self._fault, self._part = changes, fault, part
 
     def _change(self) -> Fault | None:
-        """Count one change; the fault that hits it. Faults on names: power, or an errno."""
+        """Count one change, and return the fault that is planned for it, if any."""
         if self._dead:
             raise PowerLoss
         if self._countdown:
@@ -103,8 +103,7 @@ class FaultyDisk:
         disk.names, disk.history = dict(self.names), [*map(dict, self.history)]
         return disk
 
-    # -- raft.log.disk.Disk
-    # ------------------------------------------------------------------------------------------------------
+    # -- raft.log.disk.Disk --------------------------------------------------------------------------------------------------
 
     def make_directory(self, path: str) -> None:
         pass
@@ -126,7 +125,7 @@ class FaultyDisk:
                 raise FileNotFoundError(errno.ENOENT, "no such file", path)
             self._change_name()
             self.names[path] = MemoryFile()
-            self._named()
+            self._record_names()
         self._next_fd += 1
         self._handles[self._next_fd] = (path, self.names[path])
         return self._next_fd
@@ -177,18 +176,18 @@ class FaultyDisk:
     def rename(self, source: str, target: str) -> None:
         self._change_name()
         self.names[target] = self.names.pop(source)
-        self._named()
+        self._record_names()
 
     def remove(self, path: str) -> None:
         self._change_name()
         del self.names[path]
-        self._named()
+        self._record_names()
 
     def sync_directory(self, directory: str) -> None:
         self._change_name()
         self.history = [dict(self.names)]
 
-    def _named(self) -> None:
+    def _record_names(self) -> None:
         self.history.append(dict(self.names))
 
 

@@ -1,4 +1,4 @@
-"""A stopped node with a bit of everything in two volumes, a way to edit its store behind its back, and what its files hold."""
+"""A stopped node with many kinds of records in two volumes, an editor that corrupts its store, and a reader of its files."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ def _ino(result: e.Result) -> Ino:
 def _fill(world: World, scene: Scene) -> None:
     root, ino = world.root, scene.ino
     for path in ("d", "e", "e/x", "e/x/y"):
-        above, _, name = path.rpartition("/")
-        ino[path] = _ino(world.do(e.MkDir(ino[above], name.encode(), 0o755, 0, ROOT)))
+        parent, _, name = path.rpartition("/")
+        ino[path] = _ino(world.do(e.MkDir(ino[parent], name.encode(), 0o755, 0, ROOT)))
     for path in ("d/big", "d/small", "d/twice", "d/copy", "e/x/y/deep", "d/gone", "d/sparse", "d/old"):
-        above, _, name = path.rpartition("/")
-        ino[path] = _ino(world.do(e.Create(ino[above], name.encode(), 0o640, 0, True, ROOT)))
+        parent, _, name = path.rpartition("/")
+        ino[path] = _ino(world.do(e.Create(ino[parent], name.encode(), 0o640, 0, True, ROOT)))
     first = world.do(e.AllocateIds(e.SLICE_IDS, 100)).first
     world.do(e.AllocateIds(e.INODE_IDS, 100))
     disk = LocalDir(scene.objects)
@@ -102,11 +102,11 @@ def _upload(disk: LocalDir, number: int, data: bytes) -> None:
 
 
 class Gone(Exception):
-    """What is to be damaged is not there."""
+    """The record that a corruption wants to damage does not exist."""
 
 
 class Editor:
-    """The node's store, changed key by key as a bad disk or a bug would."""
+    """Changes the node's store key by key, as a bad disk or a bug would."""
 
     def __init__(self, scene: Scene) -> None:
         self.scene = scene
@@ -133,40 +133,39 @@ class Editor:
         return codec.decode_inode(self.ino[path], self.get(keys.inode(self.ino[path])))
 
     def change(self, path: str, **fields: int) -> None:
-        """Other fields of an inode."""
+        """Replace fields of an inode."""
         self.put(keys.inode(self.ino[path]), codec.encode_inode(self.inode(path)._replace(**fields)))
 
     def entry(self, path: str) -> tuple[bytes, bytes]:
-        """Both keys of an entry."""
-        above, _, name = path.rpartition("/")
-        key = keys.dentry(self.ino[above], name.encode())
-        return key, keys.listing(self.ino[above], codec.decode_dentry(self.get(key)).cookie)
+        """Return the dentry key and the listing key of a directory entry."""
+        parent, _, name = path.rpartition("/")
+        key = keys.dentry(self.ino[parent], name.encode())
+        return key, keys.listing(self.ino[parent], codec.decode_dentry(self.get(key)).cookie)
 
     def chunk(self, path: str) -> bytes:
         return keys.chunk(self.ino[path], 0)
 
     def close(self) -> None:
-        """What was changed is on the disk."""
+        """Write the changes to the disk, and close the store."""
         self._store.write(self._changes, self._store.index, self._store.digest)
         self._store.close()
 
 
 def contents(txn: ReadTxn, objects: Path) -> dict[str, tuple[int, object]]:
-    """Path -> inode and what it holds, of everything that can be reached. Bytes that cannot be read are
-    None."""
+    """Return the inode number and contents of each reachable path. Data that cannot be read is None."""
     disk = LocalDir(objects)
-    found = {}
-    for number, above in ((1, ""), (2, "other:")):
+    files = {}
+    for number, prefix in ((1, ""), (2, "other:")):
         root = codec.decode_volume(number, txn.get(keys.volume(number)) or b"").root
-        found.update(_walk(txn, disk, root, above))
+        files.update(_walk(txn, disk, root, prefix))
     disk.close()
-    return found
+    return files
 
 
-def _walk(txn: ReadTxn, disk: LocalDir, directory: int, above: str) -> Iterator[tuple[str, tuple[int, object]]]:
+def _walk(txn: ReadTxn, disk: LocalDir, directory: int, prefix: str) -> Iterator[tuple[str, tuple[int, object]]]:
     for key, value in list(txn.scan(keys.dentries(directory))):
         ino, kind, _ = codec.decode_dentry(value)
-        path = above + key[9:].decode()
+        path = prefix + key[9:].decode()
         if kind == 4:
             yield path, (ino, "directory")
             yield from _walk(txn, disk, ino, path + "/")
@@ -178,13 +177,13 @@ def _walk(txn: ReadTxn, disk: LocalDir, directory: int, above: str) -> Iterator[
 
 def _bytes(txn: ReadTxn, disk: LocalDir, ino: int) -> list[tuple[int, bytes | None]]:
     """Position and bytes of each extent."""
-    found: list[tuple[int, bytes | None]] = []
+    pieces: list[tuple[int, bytes | None]] = []
     for _, value in list(txn.scan(keys.chunks(ino))):
-        for one in extents.decode(value):
-            if one.size:
-                data = txn.get(keys.inline(one.slice)) if one.inline else _slice(disk, one.slice, one.size)
-                found.append((one.pos, None if data is None else data[one.off : one.off + one.length]))
-    return found
+        for extent in extents.decode(value):
+            if extent.size:
+                data = txn.get(keys.inline(extent.slice)) if extent.inline else _slice(disk, extent.slice, extent.size)
+                pieces.append((extent.pos, None if data is None else data[extent.off : extent.off + extent.length]))
+    return pieces
 
 
 def _slice(disk: LocalDir, number: int, size: int) -> bytes | None:
@@ -196,5 +195,5 @@ def _slice(disk: LocalDir, number: int, size: int) -> bytes | None:
 
 
 def _payload(size: int) -> int:
-    """Of an object of `size` bytes in this scene, where a block is one segment."""
+    """Return the payload size of an object of `size` bytes. In this scene, each block has one segment."""
     return size - block.trailer_bytes(1)

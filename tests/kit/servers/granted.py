@@ -16,20 +16,20 @@ from tests.kit.servers.stream_peer import Harness, Peer, serving
 
 
 class Site:
-    """`admin` reaches the server as the first administrator."""
+    """A server with TLS, and its clients. `admin` connects as the first administrator."""
 
-    def __init__(self, served: Harness, certs: Path) -> None:
-        self.server = served.server
+    def __init__(self, harness: Harness, certs: Path) -> None:
+        self.server = harness.server
         self.certs = certs
-        self._served = served
+        self._harness = harness
         self._clients: dict[str, Harness] = {}
         self.admin = self.client("admin")
 
     def client(self, name: str) -> Harness:
-        """The server as reached with this client's certificate, which is made if it is missing."""
+        """Return a Harness that connects with this client's certificate, which is created if it is missing."""
         if name not in self._clients:
             make_missing(self.certs, name, (), ())
-            self._clients[name] = Harness(self.server, self._served.listen, self._served.admin, TlsFiles.of(self.certs, name))
+            self._clients[name] = Harness(self.server, self._harness.listen, self._harness.admin, TlsFiles.of(self.certs, name))
         return self._clients[name]
 
     async def apply(self, op: ops.Op) -> None:
@@ -38,7 +38,7 @@ class Site:
         assert not result.errno, result
 
     async def grant(self, name: str, role: Role = Role.MOUNT, **terms: Any) -> None:
-        """A mount grant is for the volume "vol", unless the terms name another."""
+        """Add a grant. A mount grant applies to the volume "vol", unless `terms` names another."""
         terms = {"volume": "vol"} | terms if role is Role.MOUNT else terms
         await self.apply(ops.AddGrant(grants.encode(Grant(name, role, **terms))))
 
@@ -46,7 +46,7 @@ class Site:
         await self.apply(ops.RevokeGrant(name))
 
     async def mounted(self, name: str, **terms: Any) -> Peer:
-        """A stream of a client with this mount grant, attached at the grant's directory."""
+        """Give a client this mount grant, and return a stream that is attached at the grant's directory."""
         await self.grant(name, **terms)
         return await self.client(name).peer(volume=terms.get("volume", "vol"), subdir=terms.get("path", b""))
 
@@ -57,11 +57,13 @@ class Site:
 
 @asynccontextmanager
 async def secured(directory: Path, **config: Any) -> AsyncIterator[Site]:
-    """A running server without volumes. With the same directory, it has the same state and certificates again."""
+    """Run a server with TLS, without creating a volume. A later call with the same directory reuses its state and
+    certificates.
+    """
     certs = directory / "certs"
     make_missing(certs, "admin", ["server"], ["127.0.0.1"])
-    async with serving(directory / "data", volume=False, tls=TlsFiles.of(certs, "server"), **config) as served:
-        site = Site(served, certs)
+    async with serving(directory / "data", volume=False, tls=TlsFiles.of(certs, "server"), **config) as harness:
+        site = Site(harness, certs)
         try:
             yield site
         finally:

@@ -17,21 +17,21 @@ from tests.kit.servers.stream_peer import serving
 
 @dataclass(frozen=True, slots=True)
 class LocalVolume:
-    """The calls of `admin` block, so they need a thread."""
+    """A running volume. The calls of `admin` block, so run them in a thread."""
 
     url: str
     admin: AdminClient
     stack: AsyncExitStack
 
     async def client(self) -> Client:
-        made = await Client.start(await asyncio.to_thread(config_of, self.url, {"insecure": True, "cache_size": 0}))
-        self.stack.push_async_callback(made.close)
-        return made
+        client = await Client.start(await asyncio.to_thread(config_of, self.url, {"insecure": True, "cache_size": 0}))
+        self.stack.push_async_callback(client.close)
+        return client
 
 
 @asynccontextmanager
 async def local_volume(directory: Path) -> AsyncIterator[LocalVolume]:
-    """Its name is `vol`, and its store is `objects` in the directory."""
+    """Run a server with the volume `vol`, whose store is `directory`/objects."""
     (directory / "objects").mkdir()
     async with serving(directory / "server", volume=False) as server, AsyncExitStack() as stack:
         admin = stack.enter_context(closing(AdminClient(server.admin, insecure=True)))

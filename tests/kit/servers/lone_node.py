@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass
 class LoneNode:
-    """A ServingNode without a cluster. `current` returns what serves the streams, or an Ending."""
+    """A ServingNode without a cluster. `current` returns the object that serves streams, or an Ending."""
 
     current: Callable[[], Any]
 
@@ -19,7 +19,7 @@ class LoneNode:
     async def reaches_leader(self) -> bool:
         return False
 
-    def is_own_node(self, who: object) -> bool:
+    def is_own_node(self, caller: object) -> bool:
         return False
 
     def downlinks(self) -> None:

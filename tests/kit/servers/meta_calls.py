@@ -17,8 +17,8 @@ from tests.kit.servers.stream_peer import DEADLINE_S, Harness, channel
 class MetaCalls:
     """Has a method for each call, which takes the request's path and its other fields: `meta.MkDir("/a", mode="700")`."""
 
-    def __init__(self, opened: grpc.aio.Channel, token: str) -> None:
-        self._stub = meta_service_pb2_grpc.MetaStub(opened)
+    def __init__(self, grpc_channel: grpc.aio.Channel, token: str) -> None:
+        self._stub = meta_service_pb2_grpc.MetaStub(grpc_channel)
         self._metadata = [("authorization", f"Bearer {token}")] if token else []
 
     def __getattr__(self, method: str) -> Callable[..., Any]:
@@ -37,8 +37,8 @@ class MetaCalls:
 
 @asynccontextmanager
 async def meta_calls(harness: Harness, token: str = "") -> AsyncIterator[MetaCalls]:
-    async with channel(harness.admin, harness.credentials) as opened:
-        yield MetaCalls(opened, token)
+    async with channel(harness.admin, harness.credentials) as grpc_channel:
+        yield MetaCalls(grpc_channel, token)
 
 
 async def refused(call: Awaitable[Any], number: int, reason: str = "") -> grpc.aio.AioRpcError:

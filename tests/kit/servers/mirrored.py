@@ -1,4 +1,4 @@
-"""A source and its mirrors, all real servers in this process: how a mirror is made, and what tests wait for."""
+"""Runs a source and its mirrors as real servers in this process, and waits for the mirrors to catch up."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ DEADLINE_S = 60.0
 
 @contextlib.asynccontextmanager
 async def mirror_stub(harness):
-    async with channel(harness.admin, harness.credentials) as opened:
-        yield changelog_pb2_grpc.MirrorStub(opened)
+    async with channel(harness.admin, harness.credentials) as grpc_channel:
+        yield changelog_pb2_grpc.MirrorStub(grpc_channel)
 
 
 def copied(source, directory, *volumes, address=""):
-    """Make a data directory with the source's current state, as `keelfs mirror create` does, for a single node. If `source` is
-    a mirror, the records come through it. `volumes`: the numbers of those to keep; none means all. `address`: where the new
-    mirror looks for the owner of the data, if not at its real address."""
+    """Create a single-node mirror's data directory from the source's current state, as `keelfs mirror create` does.
+
+    If `source` is itself a mirror, it relays the records. `volumes` are the numbers of the volumes to keep; by default, all.
+    `address` overrides the address at which the new mirror looks for the owner of the data.
+    """
     directory.mkdir()
     state = source.server.store
     store = LayeredStore.open(directory / "state")
@@ -32,12 +34,14 @@ def copied(source, directory, *volumes, address=""):
     incoming.add(list(state.full_scan()))
     incoming.finish()
     store.adopt(incoming)
-    at = mirror.find(store)
-    if at is None:
-        at = mirror.Mirror(store.index_applied, store.digest, machine.last_time(store), source.server.cluster_id, source.admin)
+    record = mirror.find(store)
+    if record is None:
+        record = mirror.Mirror(
+            store.index_applied, store.digest, machine.last_time(store), source.server.cluster_id, source.admin
+        )
     else:
-        at = at._replace(through=source.admin, store=None)
-    store.put(keys.MIRROR, mirror.encode(at._replace(volumes=volumes, source=address or at.source)))
+        record = record._replace(through=source.admin, store=None)
+    store.put(keys.MIRROR, mirror.encode(record._replace(volumes=volumes, source=address or record.source)))
     if volumes:
         list(keep_only(store, volumes))
     store.mark_applied(store.index_applied)
@@ -48,14 +52,15 @@ def copied(source, directory, *volumes, address=""):
 @contextlib.asynccontextmanager
 async def sites(tmp_path, *names, **config):
     """A running source in `home`, and mirrors with these names that have caught up with it."""
-    async with contextlib.AsyncExitStack() as running:
-        source = await running.enter_async_context(serving(tmp_path / "home", **config))
+    async with contextlib.AsyncExitStack() as stack:
+        source = await stack.enter_async_context(serving(tmp_path / "home", **config))
         for name in names:
             copied(source, tmp_path / name)
-        copies = [await running.enter_async_context(serving(tmp_path / name, volume=False)) for name in names]
+        copies = [await stack.enter_async_context(serving(tmp_path / name, volume=False)) for name in names]
         for copy in copies:
             await equal(source, copy)
-        # Until then, a mirror gives an attach at its source only a second, which a busy machine can exceed.
+        # Wait until the mirrors have reached the source. Before that, they allow an attach there only one second, which a busy
+        # machine can exceed.
         await until(lambda: not any(copy.server.leader_state.follower.source_report.trouble for copy in copies))
         yield source, *copies
 
@@ -67,12 +72,14 @@ def state_of(harness):
 
 def caught_up(copy, source):
     """Whether `copy` is a mirror of the cluster `source` and has all its records."""
-    at = mirror.find(copy.server.store)
-    return at is not None and at.cluster == source.server.cluster_id and at.index >= source.server.store.index_applied
+    record = mirror.find(copy.server.store)
+    return (
+        record is not None and record.cluster == source.server.cluster_id and record.index >= source.server.store.index_applied
+    )
 
 
 async def equal(source, copy):
-    """Wait until the mirror has caught up with its source. Then their states must not differ."""
+    """Wait until the mirror has caught up with its source, and assert that their states are equal."""
     await until(lambda: caught_up(copy, source))
     assert not mirror.find(copy.server.store).halted
     assert state_of(copy) == state_of(source)

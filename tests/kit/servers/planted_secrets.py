@@ -13,7 +13,7 @@ def _base64(seed: str, size: int) -> str:
 _PEM = "-----{} EC PRIVATE KEY-----"
 _SESSION = hashlib.sha256(b"session")
 
-#: A secret, and a text with a place for it.
+#: Pairs of a secret and a log template that contains it.
 PLANTED = (
     ("shortlastline==", f"{_PEM.format('BEGIN')}\n{_base64('a', 48)}\n{{}}\n{_PEM.format('END')}"),
     ("prefixedline==", f"k[1]: {_PEM.format('BEGIN')}\nk[1]: {_base64('b', 48)}\nk[1]: {{}}\nk[1]: {_PEM.format('END')}"),

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Groups:
-    """`sites`: the running servers, by group."""
+    """A cluster with one server per Raft group. `sites` has the running servers, by group."""
 
     def __init__(self, directory: Path, count: int, config: dict[str, Any]) -> None:
         self.sites: dict[int, Site] = {}
@@ -47,8 +47,8 @@ class Groups:
         home, stack = self._directory / str(group), self._running.setdefault(group, AsyncExitStack())
         if group > 1 and not home.exists():
             shutil.copytree(self._directory / "1" / "certs", home / "certs")
-        place = {"listen": self.listen(group), "admin": self.listen(group, 1), "group": group}
-        self.sites[group] = await stack.enter_async_context(secured(home, **place, **self._config))
+        group_config = {"listen": self.listen(group), "admin": self.listen(group, 1), "group": group}
+        self.sites[group] = await stack.enter_async_context(secured(home, **group_config, **self._config))
         return self.sites[group]
 
     async def stop(self, group: int) -> None:
@@ -56,7 +56,7 @@ class Groups:
         await self._running.pop(group).aclose()
 
     async def add(self) -> int:
-        """One more group, which has copied the catalog."""
+        """Add a Raft group, wait until it has copied the catalog, and return its number."""
         number = (await self.admin(lambda client: client.set_group())).number
         store = (await self.start(number)).server.store
         await until(lambda: catalog.exists(store))
@@ -68,7 +68,7 @@ class Groups:
         return ClientTlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
 
     async def admin(self, ask: Callable[[AdminClient], T], *, at: int = 1, name: str = "admin") -> T:
-        """Use a client of the admin port, which blocks."""
+        """Call `ask` with an admin client for the group `at`. It runs in a thread, because the client blocks."""
         with closing(AdminClient(self.listen(at, 1), tls=self.tls(name))) as client:
             return await asyncio.to_thread(ask, client)
 
@@ -93,15 +93,15 @@ class Groups:
 
 @asynccontextmanager
 async def groups(directory: Path, count: int, *, spare: int = 0, **config: Any) -> AsyncIterator[Groups]:
-    """`spare`: so many more can be added."""
-    made = Groups(directory, count + spare, config)
+    """Run a cluster of `count` Raft groups, with ports for `spare` more."""
+    cluster = Groups(directory, count + spare, config)
     try:
-        await made.start(1)
+        await cluster.start(1)
         for _ in range(count - 1):
-            await made.add()
-        yield made
+            await cluster.add()
+        yield cluster
     finally:
-        await made.close()
+        await cluster.close()
 
 
 async def mkdir(meta: MetaClient, name: bytes) -> int:

@@ -31,32 +31,35 @@ async def mkdir(peer: Peer, name: bytes, parent: int = 0, mode: int = 0o777) -> 
     return ino_of(await peer.change(mkdir=pb.MkDir(parent=parent or peer.root, name=name, mode=mode)))
 
 
-def write(ino: int, number: int, data: bytes, pos: int = 0, **more: Any) -> pb.CommitSlices:
+def write(ino: int, slice_id: int, data: bytes, pos: int = 0, **fields: Any) -> pb.CommitSlices:
     return pb.CommitSlices(
-        ino=ino, slices=[pb.NewSlice(pos=pos, slice=number, size=len(data), len=len(data), data=data)], **more
+        ino=ino, slices=[pb.NewSlice(pos=pos, slice=slice_id, size=len(data), len=len(data), data=data)], **fields
     )
 
 
 async def sample(peer: Peer, name: bytes, parent: int = 0) -> Sample:
-    """It belongs to root, and every user may read and write it."""
+    """Create a sample directory. It belongs to root, and every user may read and write it."""
     top = await mkdir(peer, name, parent)
     file = ino_of(await peer.change(mknod=pb.MkNod(parent=top, name=b"file", mode=0o100666)))
-    number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
-    ino_of(await peer.change(commit_slices=write(file, number, SECRET)))
+    slice_id = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
+    ino_of(await peer.change(commit_slices=write(file, slice_id, SECRET)))
     ino_of(await peer.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=SECRET)))
     link = ino_of(await peer.change(symlink=pb.SymLink(parent=top, name=b"link", target=SECRET)))
     return Sample(top, file, link, await mkdir(peer, b"dir", top))
 
 
-def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
-    """Requests that use inodes of `there`, by a description. `number`: an unused slice of the session."""
-    top, file, link, below = there
+def requests_about(target: Sample, own: Sample, slice_id: int) -> dict[str, Any]:
+    """Return requests that use inodes of `target`, keyed by a description.
+
+    `own` supplies the other side of links, renames and copies. `slice_id` is an unused slice of the session.
+    """
+    top, file, link, subdirectory = target
     return {
         "look up a name": pb.Lookup(parent=top, name=b"file"),
         "look up a missing name": pb.Lookup(parent=top, name=b"none"),
         "look up and hold": pb.Lookup(parent=top, name=b"file", hold=True),
         "look up .": pb.Lookup(parent=top, name=b"."),
-        "look up ..": pb.Lookup(parent=below, name=b".."),
+        "look up ..": pb.Lookup(parent=subdirectory, name=b".."),
         "look up in a file": pb.Lookup(parent=file, name=b"x"),
         "look up a long name": pb.Lookup(parent=top, name=b"x" * 300),
         "resolve a path": pb.ResolvePath(start=top, path=b"file"),
@@ -104,11 +107,11 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "clone a file from there": pb.Clone(ino=file, parent=own.top, name=b"new", cred=ROOT),
         "clone a tree from there": pb.Clone(ino=top, parent=own.top, name=b"new", cred=ROOT),
         "clone to there": pb.Clone(ino=own.file, parent=top, name=b"new", cred=ROOT),
-        "append": write(file, number, b"bad", append=True),
-        "write at the end": write(file, number, b"bad", len(SECRET)),
+        "append": write(file, slice_id, b"bad", append=True),
+        "write at the end": write(file, slice_id, b"bad", len(SECRET)),
         "touch": pb.SetAttr(ino=file, valid=SetAttrValid.ATIME_NOW | SetAttrValid.MTIME_NOW),
         "open to overwrite": pb.Open(ino=file, flags=os.O_RDWR),
-        "overwrite": write(file, number, b"bad", len(SECRET) - 1),
+        "overwrite": write(file, slice_id, b"bad", len(SECRET) - 1),
         "commit a hole": pb.CommitSlices(ino=file, slices=[pb.NewSlice(len=3)]),
         "unlink": pb.Unlink(parent=top, name=b"file"),
         "rmdir": pb.RmDir(parent=top, name=b"dir"),
@@ -123,16 +126,16 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "punch a hole": pb.Fallocate(ino=file, mode=3, length=4096),
         "copy_file_range from there": pb.CopyRange(ino=file, ino2=own.file, length=3),
         "copy_file_range to there": pb.CopyRange(ino=own.file, ino2=file, length=3),
-        "compact": pb.CompactChunk(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
-        "check a copy": pb.CheckCopy(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
+        "compact": pb.CompactChunk(ino=file, slice=slice_id, pos=[0], len=[3], digest=bytes(32)),
+        "check a copy": pb.CheckCopy(ino=file, slice=slice_id, pos=[0], len=[3], digest=bytes(32)),
         "create a snapshot": pb.CreateSnapshot(ino=top, name=b"new"),
         "schedule snapshots": pb.ScheduleSnapshots(ino=top, hourly=1),
-        "repack": pb.Repack(slice=number, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[file], chunks=[0]),
+        "repack": pb.Repack(slice=slice_id, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[file], chunks=[0]),
     }
 
 
-def other_requests(there: Sample) -> dict[str, Any]:
-    """The operations that name no inode, or skip those that they cannot use."""
+def other_requests(target: Sample) -> dict[str, Any]:
+    """Return requests for the operations that name no inode, or that skip the inodes that they may not use."""
     return {
         "confirm": pb.Confirm(),
         "admin_call": pb.AdminCall(),
@@ -149,7 +152,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
-        "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62, used=[there.file]),
+        "note reads": pb.NoteReads(inodes=[target.file], atime_ns=1 << 62, used=[target.file]),
         "take deletes": pb.TakeDeletes(limit=9),
         "delete a snapshot": pb.DeleteSnapshot(number=1),
         "hold a snapshot": pb.HoldSnapshot(number=1, hold="job"),

@@ -31,10 +31,10 @@ class Scrape:
         assert len(names) == len(set(names)), "Prometheus refuses a metric that is declared twice"
 
     def values(self, name: str, /, **labels: str) -> list[float]:
-        return [one.value for one in self.samples if one.name == name and labels.items() <= one.labels.items()]
+        return [sample.value for sample in self.samples if sample.name == name and labels.items() <= sample.labels.items()]
 
     def __call__(self, name: str, /, **labels: str) -> float | None:
-        """The one series with these labels; None if it is absent."""
+        """Return the value of the only series with these labels, or None if there is none."""
         (value,) = self.values(name, **labels) or [None]
         return value
 
@@ -53,18 +53,21 @@ def scrape_at(address: str) -> Scrape:
 
 
 async def scrape(server: Server) -> Scrape:
-    """Of a server in this process."""
+    """Scrape a server in this process."""
     async with endpoint.serving("127.0.0.1:0", catalog.SERVER, server) as port:
         return await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
 
 
 def documented(*headings: str) -> dict[str, Row]:
-    """The metrics below these headings. A table describes a metric, and a list names the leader's sums."""
-    sections = {one.partition("\n")[0]: one for one in DOCUMENT.read_text().split("\n## ")}
+    """Return the metrics that are documented below these headings.
+
+    A table row describes one metric. A list item names the leader's sum of a mount's metric.
+    """
+    sections = {section.partition("\n")[0]: section for section in DOCUMENT.read_text().split("\n## ")}
     text = "\n".join(map(sections.__getitem__, headings))
     rows = re.findall(r"^\| `(\w+)` \|(?:(.*?)\|)? (.*) \|$", text, re.MULTILINE)
-    found = {name: Row(_kind(name), frozenset(re.findall(r"`(\w+)`", labels)), meaning) for name, labels, meaning in rows}
-    return found | {name: _sum(name) for name in re.findall(r"^- `(\w+)`$", text, re.MULTILINE)}
+    metrics = {name: Row(_kind(name), frozenset(re.findall(r"`(\w+)`", labels)), meaning) for name, labels, meaning in rows}
+    return metrics | {name: _sum(name) for name in re.findall(r"^- `(\w+)`$", text, re.MULTILINE)}
 
 
 def _kind(name: str) -> str:

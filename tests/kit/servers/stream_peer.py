@@ -32,7 +32,7 @@ def channel(address: str, credentials: grpc.ChannelCredentials | None, options: 
 
 
 class Peer:
-    """One stream, as mounts have it. It connects when it sends its first frame."""
+    """The client side of one stream, like a mount's. It connects when it sends its first frame."""
 
     def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
         self._address = address
@@ -41,7 +41,7 @@ class Peer:
         self._ended: asyncio.Future[Disconnected] = asyncio.get_running_loop().create_future()
         self.attached = meta_pb2.Attached()
         self.notes: list[meta_pb2.Notification] = []
-        self.order: list[str] = []  # what came, in order: "r<id>" and "n"
+        self.order: list[str] = []  # arrival order: "r<id>" for a response, "n" for a notification
         self._answers: dict[int, meta_pb2.Response] = {}
         self._news = asyncio.Event()
         self._next = 0
@@ -55,7 +55,7 @@ class Peer:
         return self._stream
 
     async def attach(self, volume: str = "vol", **fields: Any) -> Peer:
-        """Raises Disconnected."""
+        """Attach to a volume. Raises Disconnected if the server refuses."""
         fields = {"protocol": 1, "client": "test"} | fields
         stream = await self._connected()
         self.attached = await asyncio.wait_for(stream.attach(meta_pb2.Attach(volume=volume, **fields)), DEADLINE_S)
@@ -80,18 +80,18 @@ class Peer:
         self._news.set()
 
     async def write(self, frame: bytes) -> None:
-        """Send a frame, whatever is in it."""
+        """Send raw bytes as a frame, even if they are invalid."""
         (await self._connected()).write(frame)
 
     async def send(self, frame: meta_pb2.ClientFrame) -> None:
         await self.write(frame.SerializeToString())
 
     async def send_requests(self, *requests: meta_pb2.Request, **frame: Any) -> None:
-        """Requests in one frame, whose answers nobody waits for here."""
-        await self.send(meta_pb2.ClientFrame(requests=[one.SerializeToString() for one in requests], **frame))
+        """Send requests in one frame, without waiting for their answers."""
+        await self.send(meta_pb2.ClientFrame(requests=[request.SerializeToString() for request in requests], **frame))
 
     async def until(self, condition: Callable[[], Any]) -> None:
-        """Raises Disconnected when the stream ends before that."""
+        """Wait until `condition` is true. Raises Disconnected if the stream ends first."""
         async with asyncio.timeout(DEADLINE_S):
             while not condition():
                 if self._ended.done():
@@ -119,8 +119,8 @@ class Peer:
         return [self._answers.pop(number) for number in ids]
 
     async def create(self, name: bytes, parent: int | None = None, **fields: Any) -> meta_pb2.Response:
-        made = meta_pb2.Create(parent=parent or self.root, name=name, mode=0o644, **fields)
-        return await self.change(create=made)
+        create = meta_pb2.Create(parent=parent or self.root, name=name, mode=0o644, **fields)
+        return await self.change(create=create)
 
     async def unlink(self, name: bytes, parent: int | None = None) -> meta_pb2.Response:
         return await self.change(unlink=meta_pb2.Unlink(parent=parent or self.root, name=name))
@@ -129,7 +129,7 @@ class Peer:
         return await self.read(lookup=meta_pb2.Lookup(parent=parent or self.root, name=name))
 
     async def ending(self) -> tuple[int, str, str, str]:
-        """How the server ended the stream: code, reason, detail, leader."""
+        """Wait until the server ends the stream, and return the code, reason, detail and leader that it gave."""
         ended = await asyncio.wait_for(asyncio.shield(self._ended), DEADLINE_S)
         assert ended.end is not None, ended
         return ended.end.code, ended.end.reason, ended.end.detail, ended.end.leader
@@ -139,7 +139,7 @@ class Peer:
         if self._stream is not None:
             await self._stream.close()
         if not self._ended.done():
-            self.ended(Disconnected())  # for those that wait for an answer
+            self.ended(Disconnected())  # wakes callers that wait for an answer
 
 
 def ino_of(response: meta_pb2.Response) -> int:
@@ -170,19 +170,19 @@ class Harness:
 
     @asynccontextmanager
     async def admin_stub(self) -> AsyncIterator[Any]:
-        async with channel(self.admin, self.credentials) as opened:
-            yield admin_pb2_grpc.AdminStub(opened)
+        async with channel(self.admin, self.credentials) as grpc_channel:
+            yield admin_pb2_grpc.AdminStub(grpc_channel)
 
     async def make_volume(self, name: str = "vol", *, uid: int = 0, **settings: Any) -> admin_pb2.Volume:
         """Create a volume whose root belongs to `uid`. The Python API acts as this process's user, who may not be root."""
         text = json.dumps({"store": "file:///tmp/nowhere"} | settings)
         async with self.admin_stub() as stub:
-            made = await stub.CreateVolume(admin_pb2.CreateVolumeRequest(name=name, settings_json=text, uid=uid))
-        assert isinstance(made, admin_pb2.Volume)
-        return made
+            volume = await stub.CreateVolume(admin_pb2.CreateVolumeRequest(name=name, settings_json=text, uid=uid))
+        assert isinstance(volume, admin_pb2.Volume)
+        return volume
 
     def fail_over(self) -> None:
-        """Begin a new leadership, which knows only the state. All streams end."""
+        """Simulate a failover: the leader drops its in-memory tables, and all streams end."""
         self.server._leadership.renew()  # noqa: SLF001
 
     async def close_peers(self) -> None:
@@ -195,13 +195,15 @@ async def serving(
     directory: Path, *, volume: bool = True, make_replication: Any = replication_for, **config: Any
 ) -> AsyncIterator[Harness]:
     """A running server in this process on `directory`, with a volume "vol"."""
-    listen, admin = free_ports(2, 2)  # not the kernel's choice: a connection could take that before a test starts it again
+    # Avoid ephemeral ports: an outgoing connection could take one before a test restarts the server on it.
+    listen, admin = free_ports(2, 2)
     options = {"listen": f"127.0.0.1:{listen}", "admin": f"127.0.0.1:{admin}", "stop_grace_s": 1.0} | config
     server = Server(ServerConfig(data_dir=directory, **options), make_replication=make_replication)
     harness = None
     try:
         ready = await server.start()
-        own_certificates.forget([ready.listen, ready.admin])  # of an earlier server with these ports, as `keelfs server` does
+        # Forget the certificates of an earlier server on these ports, as `keelfs server` does.
+        own_certificates.forget([ready.listen, ready.admin])
         harness = Harness(server, ready.listen, ready.admin)
         if volume:
             await harness.make_volume()

@@ -12,7 +12,10 @@ from keelfs.base.errors import ARCHIVE_CLASSES
 
 
 class ClassBucket(Bucket):
-    """Keys include the store's prefix. A restore lasts until `finish_restores`, unless `restores_at_once` is set."""
+    """A bucket with storage classes, whose keys include the store's prefix.
+
+    A restore stays in progress until `finish_restores`, unless `restores_at_once` is set.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +57,7 @@ class ClassBucket(Bucket):
             if name := headers.get("x-amz-storage-class"):
                 self._classes[key] = name
         if method == "GET" and not key and self._classes:
-            return answer._replace(body=re.sub("<Key>(.*?)</Key>", self._listed, answer.body.decode()).encode())
+            return answer._replace(body=re.sub("<Key>(.*?)</Key>", self._with_storage_class, answer.body.decode()).encode())
         return answer._replace(headers=answer.headers + self._headers(key))
 
     def _restore(self, key: str) -> Answer:
@@ -65,7 +68,7 @@ class ClassBucket(Bucket):
         self.restores[key] = self.restores_at_once
         return Answer(HTTPStatus.ACCEPTED)
 
-    def _listed(self, key: re.Match[str]) -> str:
+    def _with_storage_class(self, key: re.Match[str]) -> str:
         return f"{key[0]}<StorageClass>{self._classes.get(unescape(key[1]), 'STANDARD')}</StorageClass>"
 
     def _headers(self, key: str) -> str:

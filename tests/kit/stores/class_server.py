@@ -1,6 +1,6 @@
 """A stand-in for S3 in a process of its own. It has storage classes, and restores archived objects at once.
 
-A thread of the test could not serve a mount while the test waits for that mount with the interpreter lock, as in a page fault.
+A thread in the test's process would deadlock if the test waited for the mount while holding the GIL, as in a page fault.
 """
 
 from __future__ import annotations

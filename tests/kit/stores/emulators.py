@@ -55,7 +55,7 @@ def install() -> None:
 
 
 class Emulators(ExitStack):
-    """Each starts when it is first used."""
+    """The emulators of the three clouds. Each starts on first use."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
@@ -75,14 +75,16 @@ class Emulators(ExitStack):
         }
 
     def new_bucket(self, name: str, monkeypatch: pytest.MonkeyPatch) -> str:
-        """The URL of a prefix in it. The environment gets the credentials."""
+        """Create a bucket in the emulator `name`, put its credentials into the environment, and return the URL of a prefix in
+        it.
+        """
         for variable, value in self.env.items():
             monkeypatch.setenv(variable, value)
-        place = f"b{uuid.uuid4().hex[:12]}/some/prefix"
+        location = f"b{uuid.uuid4().hex[:12]}/some/prefix"
         url = {
-            "minio": lambda: f"s3://{place}?endpoint=https://127.0.0.1:{self._minio}",
-            "azurite": lambda: f"az://{place}?account=keelfs&endpoint=https://127.0.0.1:{self._azurite}/keelfs",
-            "gcs": lambda: f"gs://{place}?endpoint={self._front.endpoint}" if self._gcs else "",
+            "minio": lambda: f"s3://{location}?endpoint=https://127.0.0.1:{self._minio}",
+            "azurite": lambda: f"az://{location}?account=keelfs&endpoint=https://127.0.0.1:{self._azurite}/keelfs",
+            "gcs": lambda: f"gs://{location}?endpoint={self._front.endpoint}" if self._gcs else "",
         }[name]()
         assert make_store(url)
         assert not make_store(url)
@@ -120,8 +122,11 @@ class Emulators(ExitStack):
 
 
 class _XmlFront(FakeStore):
-    """Of the XML API, the emulator has only GET and PUT of an object. This adds HEAD, DELETE, listings, buckets, ETags,
-    metadata and conditions from its JSON API. It checks no signatures, and has no uploads in parts."""
+    """A proxy that completes the XML API of the GCS emulator, which supports only GET and PUT of an object.
+
+    It implements HEAD, DELETE, listings, buckets, ETags, metadata and conditions on top of the JSON API. It checks no
+    signatures, and has no multipart uploads.
+    """
 
     def __init__(self, certificate: Path, port: Callable[[], int]) -> None:
         super().__init__(certificate)
@@ -139,17 +144,17 @@ class _XmlFront(FakeStore):
         else:
             prefix = quote(dict(parse_qsl(url.query)).get("prefix", ""))
             items = "".join(
-                f"<Contents><Key>{quote(one['name'])}</Key><Size>{one['size']}</Size><ETag>{_etag(one)}</ETag>"
-                f"<LastModified>{one['timeCreated']}</LastModified></Contents>"
-                for one in sorted(
+                f"<Contents><Key>{quote(info['name'])}</Key><Size>{info['size']}</Size><ETag>{_etag(info)}</ETag>"
+                f"<LastModified>{info['timeCreated']}</LastModified></Contents>"
+                for info in sorted(
                     self._json("GET", f"/storage/v1/b/{name}/o?prefix={prefix}")[1].get("items", ()),
-                    key=lambda one: one["name"],
+                    key=lambda info: info["name"],
                 )
             )
             call.reply(200, f"<ListBucketResult><EncodingType>url</EncodingType>{items}</ListBucketResult>".encode())
 
     def _object(self, call: Call, path: str, resource: str) -> None:
-        status, found = self._json("GET", resource)
+        status, info = self._json("GET", resource)
         if call.headers["x-goog-copy-source"]:
             return call.refuse(501, "NotImplemented")  # the emulator has no storage classes
         if call.command == "PUT":
@@ -157,7 +162,7 @@ class _XmlFront(FakeStore):
                 return call.refuse(412, "PreconditionFailed")
             if call.body:
                 self._ask("PUT", path, call.body, {"Content-Type": "application/octet-stream"})
-            else:  # its XML API fails at an empty body
+            else:  # the emulator's XML API fails on an empty body
                 upload = f"/upload{resource.partition('/o/')[0]}/o?uploadType=multipart&name={quote(call.key)}"
                 self._ask("POST", upload, _EMPTY_UPLOAD, {"Content-Type": "multipart/related; boundary=b"})
             if mtime := call.headers["x-goog-meta-mtime"]:
@@ -167,16 +172,18 @@ class _XmlFront(FakeStore):
             return call.refuse(404, "NoSuchKey")
         if call.command == "DELETE":
             return call.reply(self._json("DELETE", resource)[0])
-        if call.headers.get("If-Match", _etag(found)) != _etag(found):
+        if call.headers.get("If-Match", _etag(info)) != _etag(info):
             return call.refuse(412, "PreconditionFailed")
         span = call.headers.get("Range", "")
-        if span and int(span[6:].partition("-")[0] or 0) >= int(found["size"]):
+        if span and int(span[6:].partition("-")[0] or 0) >= int(info["size"]):
             return call.refuse(416, "InvalidRange")
         status, data, headers = self._ask("GET", path, b"", {"Range": span} if span else {})
-        modified = call.date_time_string(datetime.fromisoformat(found["timeCreated"]).timestamp())
-        more = {name: headers[name] for name in ("Content-Range", "x-goog-meta-mtime")}
+        modified = call.date_time_string(datetime.fromisoformat(info["timeCreated"]).timestamp())
+        forwarded_headers = {name: headers[name] for name in ("Content-Range", "x-goog-meta-mtime")}
         return call.reply(
-            status, data, more | {"ETag": _etag(found), "Last-Modified": modified, "x-goog-generation": found["generation"]}
+            status,
+            data,
+            forwarded_headers | {"ETag": _etag(info), "Last-Modified": modified, "x-goog-generation": info["generation"]},
         )
 
     def _json(self, method: str, path: str, value: object = None) -> tuple[int, Any]:
@@ -192,5 +199,5 @@ class _XmlFront(FakeStore):
             return answer.status, answer.read(), answer.headers
 
 
-def _etag(found: Any) -> str:
-    return f'"{base64.b64decode(found["md5Hash"]).hex()}"'
+def _etag(info: Any) -> str:
+    return f'"{base64.b64decode(info["md5Hash"]).hex()}"'

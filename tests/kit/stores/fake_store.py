@@ -1,7 +1,7 @@
 """The object store of the tests: a server in a thread, whose answers a test can change.
 
 It serves the requests that all three clouds share, and tokens. Its subclasses verify signatures (StrictS3), fail at random
-(UnreliableS3), or stand before another server (Gate).
+(UnreliableS3), or proxy another server (Gate).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serializat
 
 
 class Call(BaseHTTPRequestHandler):
-    """One request. The first answer counts."""
+    """One request. If the `fault` hook answers it, the store's normal answer is skipped."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -69,7 +69,7 @@ class Call(BaseHTTPRequestHandler):
         self.reply(status, f"<Error><Code>{code}</Code></Error>".encode(), headers)
 
     def cut(self) -> None:
-        """Announce more than is sent, and hang up."""
+        """Send only half of the announced body, and close the connection."""
         self.reply(200, b"half", {"Content-Length": 8})
         self.close_connection = True
 
@@ -92,7 +92,10 @@ class Call(BaseHTTPRequestHandler):
 
 
 class FakeStore(ThreadingHTTPServer):
-    """`fault` sees each request first. `seen`: the method, the key, whether obstore has sent it, and the headers."""
+    """An HTTP object store whose `fault` hook gets each request first.
+
+    `seen` records each request's method and key, whether obstore sent it, and its headers.
+    """
 
     request_queue_size = 256
 
@@ -112,7 +115,7 @@ class FakeStore(ThreadingHTTPServer):
             self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
     def answer(self, call: Call) -> None:
-        """A download has no ETag, as from the simplest servers."""
+        """Answer from the bucket. Like the simplest real servers, this sends no ETag with a download."""
         headers = {name: value for name, value in call.fields.items() if name.startswith(("range", "x-amz-"))}
         call.relay(self.bucket.answer(call.command, call.path, headers, call.body))
 
@@ -134,7 +137,7 @@ class FakeStore(ThreadingHTTPServer):
 
 
 def certificates(folder: Path) -> tuple[Path, Path]:
-    """A private authority's certificate, and one for 127.0.0.1 with its key."""
+    """Create a private CA's certificate, and a certificate with its key for 127.0.0.1. Returns the paths of both."""
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
     keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("authority", "store")}
     names = {name: x509.Name.from_rfc4514_string(f"CN={name}") for name in keys}
@@ -149,7 +152,7 @@ def certificates(folder: Path) -> tuple[Path, Path]:
 
 
 def google_key(endpoint: str) -> str:
-    """That of a service account, whose tokens come from this server."""
+    """Return the JSON key of a service account whose tokens come from `endpoint`."""
     key = rsa.generate_private_key(65537, 2048).private_bytes(*_PEM).decode()
     account = {"type": "service_account", "client_email": "keelfs@example.org", "project_id": "project"}
     return json.dumps(account | {"private_key": key, "token_uri": f"{endpoint}/token"}, indent=2)

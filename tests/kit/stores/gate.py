@@ -1,4 +1,4 @@
-"""A proxy before a real S3 server, at which a test can watch, hold and deny requests."""
+"""A proxy in front of a real S3 server, at which a test can watch, hold and deny requests."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ _OWN_HEADERS = ("content-length", "connection", "transfer-encoding", "date", "se
 
 
 class Gate(FakeStore):
-    """`only_reads`: it answers as to keys that may read objects and nothing else. `refuses` denies a request."""
+    """A proxy that denies the requests for which `refuses` returns True.
+
+    If `only_reads` is set, it behaves as if the credentials allowed nothing but reading objects.
+    """
 
     def __init__(self, server: int) -> None:
-        """`server`: the port of the real one."""
+        """Forward to the real server, whose port is `server`."""
         super().__init__()
         self.only_reads = False
         self.refuses: Callable[[Call], bool] = lambda call: False
@@ -24,14 +27,14 @@ class Gate(FakeStore):
         self._server = server
 
     def answer(self, call: Call) -> None:
-        reads = call.command == "HEAD" or (call.command == "GET" and "list-type" not in call.path)
-        if self.refuses(call) or (self.only_reads and not reads):
+        is_read = call.command == "HEAD" or (call.command == "GET" and "list-type" not in call.path)
+        if self.refuses(call) or (self.only_reads and not is_read):
             self.refused.append(f"{call.command} {call.path}")
             call.reply(403, _DENIED)
             return
-        with closing(http.client.HTTPConnection("127.0.0.1", self._server, timeout=30)) as there:
-            there.request(call.command, call.path, call.body, dict(call.headers))
-            reply = there.getresponse()
+        with closing(http.client.HTTPConnection("127.0.0.1", self._server, timeout=30)) as upstream:
+            upstream.request(call.command, call.path, call.body, dict(call.headers))
+            reply = upstream.getresponse()
             headers = {name: value for name, value in reply.getheaders() if name.lower() not in _OWN_HEADERS}
             if call.command == "HEAD":
                 headers["Content-Length"] = reply.getheader("Content-Length", "0")

@@ -11,7 +11,7 @@ MIB = 1 << 20
 
 
 class Lake:
-    """A new bucket at the server with this port. `through`: the port that KeelFS is told."""
+    """A new bucket on the server at `port`. If `through` is set, the URLs for KeelFS use that port instead."""
 
     def __init__(self, port: int, through: int = 0) -> None:
         self.name = f"lake-{uuid.uuid4().hex[:12]}"
@@ -23,7 +23,7 @@ class Lake:
         return f"s3://{self.name}/{prefix}?endpoint=http://127.0.0.1:{self._port}"
 
     def put(self, key: str, data: bytes, **metadata: str) -> str:
-        """Returns the ETag."""
+        """Store an object, and return its ETag."""
         return self.s3.put_object(Bucket=self.name, Key=key, Body=data, Metadata=metadata)["ETag"].strip('"')
 
     def get(self, key: str) -> bytes:
@@ -34,12 +34,12 @@ class Lake:
         self.s3.delete_object(Bucket=self.name, Key=key)
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        """By the rest of the key."""
+        """Return the sizes of the objects below `prefix`, by key without the prefix."""
         pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket=self.name, Prefix=prefix)
-        return {one["Key"].removeprefix(prefix): one["Size"] for page in pages for one in page.get("Contents", ())}
+        return {entry["Key"].removeprefix(prefix): entry["Size"] for page in pages for entry in page.get("Contents", ())}
 
     def uploads(self, key: str) -> int:
-        """The number of unfinished ones."""
+        """Return the number of unfinished multipart uploads for `key`."""
         return len(self.s3.list_multipart_uploads(Bucket=self.name, Prefix=key).get("Uploads", ()))
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""An object store in memory that can be made to fail: the honest twin of the real ones (it passes their contract suite)."""
+"""An in-memory object store with injectable failures. It passes the same contract tests as the real stores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStoreEr
 
 
 class MemoryStore:
-    """`fail_puts` and `fail_gets` hold errors to raise, one a call, before anything is done."""
+    """An object store in a dict. `fail_puts` and `fail_gets` are queues of errors: each call raises the next one and has no
+    effect.
+    """
 
     url = "memory:"
 

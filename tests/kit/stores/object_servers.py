@@ -1,6 +1,6 @@
-"""Object stores for the tests: a folder, moto's server, a radosgw; and what a test does to them behind KeelFS's back.
+"""Object stores for tests (a folder, moto and radosgw), with direct access that bypasses KeelFS.
 
-The servers are processes of their own, so that they share no interpreter with anybody.
+The servers run in their own processes, so that they do not share an interpreter with the test.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Store(Protocol):
 
 
 class Folder:
-    """file://"""
+    """A `file://` store."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -56,18 +56,18 @@ class Folder:
         self.env: Mapping[str, str] = {}
 
     def keys(self) -> dict[str, int]:
-        found = {}
-        for folder, _, names in os.walk(self._root / "test"):  # Path.rglob raises when a directory goes meanwhile
+        sizes = {}
+        for folder, _, names in os.walk(self._root / "test"):  # Path.rglob raises if a directory is removed meanwhile
             for path in (Path(folder, name) for name in names):
                 with contextlib.suppress(FileNotFoundError):  # it was deleted meanwhile
-                    found[path.relative_to(self._root).as_posix()] = path.stat().st_size
-        return found
+                    sizes[path.relative_to(self._root).as_posix()] = path.stat().st_size
+        return sizes
 
     def get(self, key: str) -> bytes:
         return (self._root / key).read_bytes()
 
     def put(self, key: str, data: bytes) -> None:
-        # A file of its own, so that nobody reads it half written.
+        # Write a temporary file and rename it, so that no reader sees a partial object.
         (self._root / "put").write_bytes(data)
         os.rename(self._root / "put", self._root / key)
 
@@ -76,7 +76,7 @@ class Folder:
 
 
 def s3_client(port: int) -> S3Client:
-    """Of the server at this port, with the tests' keys. The caller closes it."""
+    """Return a client for the server at this port, with the tests' keys. The caller must close it."""
     config = Config(
         s3={"addressing_style": "path"},
         request_checksum_calculation="when_required",
@@ -87,12 +87,12 @@ def s3_client(port: int) -> S3Client:
 
 @functools.cache
 def _session() -> boto3.Session:
-    """A new one would parse the description of S3 again, which takes longer than most tests."""
+    """Return a shared session. Each new one would parse S3's API description again, which takes longer than most tests."""
     return boto3.Session(KEY, SECRET, region_name="us-east-1")
 
 
 class Bucket:
-    """s3://, a fresh bucket. `through`: the port that KeelFS is told, the server's own when 0."""
+    """An `s3://` store in a new bucket. If `through` is set, the URL for KeelFS uses that port instead of the server's."""
 
     def __init__(self, port: int, through: int = 0) -> None:
         self._name = f"keelfs-{uuid.uuid4().hex[:12]}"
@@ -132,7 +132,7 @@ def answers(port: int) -> bool:
 
 
 class Processes:
-    """Servers that belong together, ended in the reverse order of their start."""
+    """A group of server processes, which are killed in the reverse order of their start."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -145,13 +145,13 @@ class Processes:
             )
 
     def call(self, *command: str) -> str:
-        """Run to the end; what it printed."""
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-        assert done.returncode == 0, f"{command}: {done.stderr[-2000:]}"
-        return done.stdout
+        """Run a command that must succeed, and return its output."""
+        process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+        assert process.returncode == 0, f"{command}: {process.stderr[-2000:]}"
+        return process.stdout
 
     def wait_for_port(self, port: int) -> None:
-        """Until the last one answers."""
+        """Wait until the most recently spawned server accepts connections on `port`."""
         wait_for(lambda: answers(port) or self._running[-1].poll() is not None, f"{self._running[-1].args!r} to answer")
         assert self._running[-1].poll() is None, f"{self._running[-1].args!r} ended; its output is in {self.folder}"
 
@@ -165,7 +165,7 @@ class Processes:
 
 
 def start_moto(servers: Processes) -> int:
-    """moto's S3 server; its port."""
+    """Start moto's S3 server, and return its port."""
     port = free_port()
     servers.spawn(sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port))
     servers.wait_for_port(port)
@@ -200,7 +200,7 @@ mon max pg per osd = 2000
 
 
 def start_radosgw(servers: Processes) -> int:
-    """One monitor, one OSD in memory, one gateway, which checks signatures; the gateway's port."""
+    """Start a Ceph monitor, an in-memory OSD and a gateway that checks signatures. Returns the gateway's port."""
     folder, fsid, v1, v2, port = servers.folder, str(uuid.uuid4()), free_port(), free_port(), free_port()
     for name in ("mon", "osd", "rgw"):
         (folder / name).mkdir()
@@ -208,8 +208,8 @@ def start_radosgw(servers: Processes) -> int:
     Path(conf).write_text(_CEPH_CONF.format(fsid=fsid, v1=v1, v2=v2, folder=folder))
     call, spawn = servers.call, servers.spawn
     call("ceph-authtool", "--create-keyring", keyring, "--gen-key", "-n", "mon.", "--cap", "mon", "allow *")
-    everything = ("--cap", "mon", "allow *", "--cap", "osd", "allow *", "--cap", "mgr", "allow *")
-    call("ceph-authtool", keyring, "--gen-key", "-n", "client.admin", *everything)
+    all_caps = ("--cap", "mon", "allow *", "--cap", "osd", "allow *", "--cap", "mgr", "allow *")
+    call("ceph-authtool", keyring, "--gen-key", "-n", "client.admin", *all_caps)
     monitor = f"[v2:127.0.0.1:{v2},v1:127.0.0.1:{v1}]"
     call("monmaptool", "--create", "--addv", "a", monitor, "--fsid", fsid, f"{folder}/monmap")
     call("ceph-mon", "-c", conf, "-i", "a", "--mkfs", "--monmap", f"{folder}/monmap", "--keyring", keyring)

@@ -34,7 +34,11 @@ def is_signed(method: str, url: str, headers: dict[str, str], region: str = "us-
 
 
 class StrictS3(FakeStore):
-    """`failures`: the statuses of the next presigned requests, which are executed all the same. `flaw`: of a bad store."""
+    """A store that verifies presigned requests.
+
+    `failures` lists HTTP statuses to return for the next presigned requests, which are still executed. `flaw` simulates an
+    unsafe store: "copy" accepts a copy source in a presigned request, and "replace" ignores conditional headers.
+    """
 
     def __init__(self) -> None:
         super().__init__()

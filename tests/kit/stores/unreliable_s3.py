@@ -1,4 +1,4 @@
-"""An S3 server in memory that disturbs one request in twenty and refuses expired keys."""
+"""An S3 server in memory that injects a fault into one request in twenty and refuses expired keys."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SHARE: Final = 0.05
 #: Each fault, and the methods that it can hit.
 FAULTS: Final = {
     "cut": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # the store acts, and the connection is reset in the middle of the answer
-    "stall": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # the same, after a long silence
+    "stall": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # like "cut", after a long silence
     "delay": ("GET", "PUT", "POST", "DELETE", "HEAD"),
     "throttle": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # 503 SlowDown
     "trickle": ("GET",),  # the answer comes at a low rate
@@ -46,10 +46,13 @@ _CHECKSUMS: Final[dict[str, Callable[[bytes], bytes]]] = {
 
 
 class UnreliableS3(FakeStore):
-    """Faults begin with `disturb`. `faults` counts them by name; `used` and `refused` count requests by their access key."""
+    """A store that injects faults once `disturb` has been called.
+
+    `faults` counts them by name. `used` and `refused` count requests by access key.
+    """
 
     def __init__(self, seed: int, stall_s: float) -> None:
-        """Delays last up to a tenth of `stall_s`."""
+        """Create the server. A stall lasts up to `stall_s`, and a delay up to a tenth of that."""
         super().__init__()
         self.url = f"s3://bucket?endpoint={self.endpoint}"
         self.stall_s, self.chance = stall_s, random.Random(seed)
@@ -64,7 +67,7 @@ class UnreliableS3(FakeStore):
         self._share = share
 
     def fault_for(self, method: str) -> str:
-        """Empty for none. Faults that have not happened yet come first, so that a short run has them all."""
+        """Choose a request's fault, or "" for none. Faults that have not occurred yet come first, so a short run covers all."""
         if self.chance.random() >= self._share:
             return ""
         possible = [fault for fault, methods in FAULTS.items() if method in methods]
@@ -76,8 +79,8 @@ class UnreliableS3(FakeStore):
     def damaged(self, data: bytes) -> bytes:
         if not data:
             return data
-        at = self.chance.randrange(len(data))
-        return data[:at] + bytes([data[at] ^ 1 << self.chance.randrange(8)]) + data[at + 1 :]
+        position = self.chance.randrange(len(data))
+        return data[:position] + bytes([data[position] ^ 1 << self.chance.randrange(8)]) + data[position + 1 :]
 
     def answer(self, call: Call) -> None:
         self.seen.clear()  # it would grow throughout a long run
@@ -104,20 +107,20 @@ class UnreliableS3(FakeStore):
         return fault, answer._replace(body=self.damaged(answer.body)) if fault == "damaged answer" else answer
 
     def _send(self, call: Call, fault: str, answer: Answer) -> None:
-        whole, pause_s = b"".join(answer.encoded(call.command)), self.chance.random() * self.stall_s / 10
+        response, pause_s = b"".join(answer.encoded(call.command)), self.chance.random() * self.stall_s / 10
         if fault in ("cut", "stall"):
-            call.wfile.write(whole[: len(whole) // 2])
-            if fault == "stall":  # until the client hangs up, at the latest
+            call.wfile.write(response[: len(response) // 2])
+            if fault == "stall":  # ends early if the client hangs up
                 select.select([call.connection], [], [], self.stall_s)
             call.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             call.connection.close()
             call.close_connection = True
             return
-        step = len(whole) // (_TRICKLES if fault == "trickle" else 1)
-        for start in range(0, len(whole), step):
+        step = len(response) // (_TRICKLES if fault == "trickle" else 1)
+        for start in range(0, len(response), step):
             if fault in ("delay", "trickle"):
-                let_pass(pause_s * step / len(whole), "the fault")
-            call.wfile.write(whole[start : start + step])
+                let_pass(pause_s * step / len(response), "the fault")
+            call.wfile.write(response[start : start + step])
 
 
 def _refusal(status: HTTPStatus, code: str) -> Answer:
@@ -125,7 +128,10 @@ def _refusal(status: HTTPStatus, code: str) -> Answer:
 
 
 def mismatch(headers: dict[str, str], body: bytes) -> str:
-    """S3's error code if the body does not match a checksum of the request, else empty. Without one, S3 stores what arrives."""
+    """Return S3's error code if the body does not match a checksum in the headers, or else "".
+
+    S3 stores a body without a checksum as it arrives.
+    """
     signed = headers.get("x-amz-content-sha256", "")
     if re.fullmatch("[0-9a-f]{64}", signed) and signed != hashlib.sha256(body).hexdigest():
         return "XAmzContentSHA256Mismatch"

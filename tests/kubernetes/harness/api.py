@@ -1,4 +1,4 @@
-"""The API server, as the administrator. A request costs a hundredth of the CPU that kubectl needs, so tests can poll."""
+"""An administrator's client for the API server. A request costs a hundredth of kubectl's CPU time, so tests can poll."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Api:
         self._resources: dict[str, tuple[str, Json]] = {}
 
     def text(self, method: str, path: str, body: object = None, content_type: str = "application/json") -> str:
-        """Raises Refused, or OSError if nothing listens."""
+        """Send a request and return the response body. Raises Refused for an error status, and OSError if nothing listens."""
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
         connection = http.client.HTTPSConnection(ADDRESS, API_PORT, context=self._tls, timeout=LIMIT_S)
         try:
@@ -49,7 +49,10 @@ class Api:
         return answer
 
     def path(self, kind: str, namespace: str, name: str = "") -> str:
-        """`kind` is any name that kubectl knows: Pod, pods, pvc. The namespace counts only for kinds that have one."""
+        """Return the URL path of an object, or of its collection if `name` is empty.
+
+        `kind` is any name that kubectl accepts, such as Pod, pods or pvc. `namespace` is ignored for cluster-scoped kinds.
+        """
         if kind.lower() not in self._resources:
             self._discover()
         prefix, resource = self._resources[kind.lower()]

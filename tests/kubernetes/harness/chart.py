@@ -23,9 +23,9 @@ def helm(*words: str) -> subprocess.CompletedProcess[str]:
 
 def rendered(*settings: str) -> str:
     """The chart with the example's values, and with settings such as `meta.replicas=1`."""
-    done = helm("template", "keelfs", str(CHART), "--no-hooks", *EXAMPLE, *(f"--set={one}" for one in settings))
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    process = helm("template", "keelfs", str(CHART), "--no-hooks", *EXAMPLE, *(f"--set={setting}" for setting in settings))
+    assert process.returncode == 0, process.stderr
+    return process.stdout
 
 
 def manifests() -> str:

@@ -49,13 +49,13 @@ class Kubernetes:
         return Namespace(self.site, self.api, name)
 
     def new_namespace(self, name: str = "") -> Namespace:
-        made = self.namespace(name or f"test-{secrets.token_hex(3)}")
-        made.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": made.name}})
-        made.wait("serviceaccount", "default", bool)  # pods are refused until then
-        return made
+        namespace = self.namespace(name or f"test-{secrets.token_hex(3)}")
+        namespace.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace.name}})
+        namespace.wait("serviceaccount", "default", bool)  # pods are refused until then
+        return namespace
 
     def audit(self) -> list[Json]:
-        """The API server's audit events so far, without those of the tests and the control plane. A watch has two stages."""
+        """Return the API server's audit events, except those of the tests and the control plane. A watch can appear twice."""
         return [json.loads(line) for line in (self.site.directory / "audit.json").read_text().split("\n")[:-1]]
 
     @property
@@ -64,7 +64,7 @@ class Kubernetes:
         return self.site.directory / "images.tar"
 
     def load_images(self) -> None:
-        """Give every node the images. Pods that run keep their old ones."""
+        """Load the images into every node. Running pods keep their old images."""
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda node: node.load(self.images), self.nodes.values()))
         self.images.unlink()
@@ -101,14 +101,14 @@ class Kubernetes:
 
 
 def start_keeper(*, outlives_us: bool) -> tuple[Kubernetes, subprocess.Popen[bytes]]:
-    """The empty namespaces of a new cluster, and the process that owns them."""
+    """Start a keeper process with empty namespaces. Returns the unstarted cluster and the keeper."""
     directory = Path(tempfile.mkdtemp(prefix="keelfs-k8s-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
     directory.chmod(0o755)
     with (directory / "keeper.log").open("w") as log:
         keeper = subprocess.Popen(
             [sys.executable, "-m", "tests.kubernetes.harness.keeper", directory, programs.CACHE],
             cwd=ROOT,
-            env={},  # .ci/suite.py kills the processes that have the run's variables, before this one could clean up
+            env={},  # with the run's variables, .ci/suite.py would kill the keeper before it could clean up
             stdin=subprocess.DEVNULL if outlives_us else subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
@@ -122,9 +122,9 @@ def start_keeper(*, outlives_us: bool) -> tuple[Kubernetes, subprocess.Popen[byt
 
 @contextlib.contextmanager
 def running() -> Iterator[Kubernetes]:
-    """A new cluster, which ends with this process at the latest."""
+    """Run a new cluster, which is removed even if this process is killed."""
     cluster, keeper = start_keeper(outlives_us=False)
-    with keeper:  # it closes the pipe, and waits
+    with keeper:  # on exit, closes the keeper's stdin and waits for its cleanup
         try:
             cluster.start()
         except AssertionError as error:
@@ -134,7 +134,7 @@ def running() -> Iterator[Kubernetes]:
 
 
 def program_logs(cluster: Kubernetes) -> str:
-    """The ends of the logs of the control plane and the nodes."""
+    """Return the tails of the logs of the control plane and the nodes."""
     logs = (*cluster.site.directory.glob("*.log"), *cluster.site.directory.glob("node*/var/log/*.log"))
     return "\n".join(f"--- {log}\n{log.read_text(errors='replace')[-1500:]}" for log in sorted(logs))
 
@@ -142,12 +142,12 @@ def program_logs(cluster: Kubernetes) -> str:
 def _local_disk(node: Node, number: int) -> Json:
     path = f"var/lib/disks/{number}"
     (node.disk / path).mkdir(parents=True)
-    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node.name]}]}
+    on_this_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node.name]}]}
     spec = {
         "storageClassName": "local",
         "capacity": {"storage": "100Gi"},
         "accessModes": ["ReadWriteOnce"],
         "local": {"path": f"/{path}"},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [on_this_node]}},
     }
     return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"{node.name}-disk{number}"}, "spec": spec}

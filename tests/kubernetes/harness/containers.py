@@ -26,16 +26,17 @@ KEELFS_NEXT: Final = "localhost/keelfs:next"
 #: Debian, python3 and _TOOLS. It runs as root, and sleeps until SIGTERM.
 WORKLOAD: Final = "localhost/workload:1"
 _VALUES: Final = yaml.safe_load((CHART / "values.yaml").read_text())
-PAUSE: Final[str] = _VALUES["placeholder"]["image"]  # also of the sandboxes
+PAUSE: Final[str] = _VALUES["placeholder"]["image"]  # also the image of pod sandboxes
 
 USER: Final = 65532  # of the KeelFS image
 BUILD: Final = ("env", "BASE=mmdebstrap", ROOT / "packaging/build-image")
-#: The nodes' disk is the machine's, however full it is. A StorageClass cannot go below 16%.
+#: The nodes use the machine's disk, and their caches must work however full it is. A StorageClass cannot set the free space
+#: below 16%.
 _CACHE_FREE: Final = "KEELFS_CACHE_FREE=0"
 _TOOLS: Final = ("fio", "git", "getfacl", "setfacl", "getfattr", "setfattr", "flock")
 #: The names in buildah's storage. They differ from those of `make image`, so the tests replace no image of the developer.
 _SYSTEM, _LATEST = "localhost/keelfs-test:system", "localhost/keelfs-test:latest"
-#: buildah's cache ignores the contents of a mount, so the step names the tools.
+#: buildah's cache ignores the contents of a bind mount, so the RUN step lists the tools to be rebuilt when the list changes.
 _WORKLOAD: Final = f"""FROM {_SYSTEM}
 RUN --mount=type=bind,target=/tools cp -rn /tools/usr / && ls /usr/bin/{" /usr/bin/".join(_TOOLS)} \\
     && ln -s git /usr/bin/git-upload-pack && ln -s git /usr/bin/git-receive-pack \\
@@ -51,13 +52,13 @@ ENTRYPOINT ["python3", "-m", "tests.kubernetes.stand_ins", "ROLE"]
 
 @contextlib.contextmanager
 def keelfs_image() -> Iterator[str]:
-    """Build the image of this checkout, and give its name in buildah's storage. Other checkouts wait meanwhile."""
+    """Build the image of this checkout, and yield its name in buildah's storage. Other checkouts wait meanwhile."""
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "images.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         earlier = _id_of(_LATEST)
         run(*BUILD, "--tag", _LATEST)
-        if earlier not in ("", _id_of(_LATEST)):  # or each change of the code would leave its layers behind
+        if earlier not in ("", _id_of(_LATEST)):  # otherwise each change of the code would leave its layers behind
             subprocess.run(["buildah", "rmi", earlier], capture_output=True, check=False)
         yield _LATEST
 
@@ -94,18 +95,18 @@ def build(archive: Path) -> None:
 
 
 def _id_of(name: str) -> str:
-    """Empty if there is no such image."""
+    """Return the ID of an image, or "" if it does not exist."""
     return subprocess.run(["buildah", "images", "--quiet", name], capture_output=True, text=True, check=False).stdout.strip()
 
 
 def _derive(containerfile: str, context: Path) -> str:
-    """Returns the ID of the image."""
+    """Build an image from the text of a Containerfile, and return its ID."""
     options = ("--quiet", "--layers", "--timestamp=0", "--isolation=chroot", "--file=-")
     return run("buildah", "build", *options, context, stdin=containerfile).split()[-1]
 
 
 def _copy_tools(into: Path) -> None:
-    """This machine's own programs, and their libraries. Installing their packages would take longer, and twice the space."""
+    """Copy _TOOLS and their libraries from this machine. Installing their packages would take longer and twice the space."""
     programs = [f"/usr/bin/{name}" for name in _TOOLS]
     for path in {*programs, *re.findall(r"=> (/\S+)", run("ldd", *programs))}:
         target = into / "usr" / path.removeprefix("/usr").lstrip("/")

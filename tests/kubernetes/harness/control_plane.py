@@ -35,18 +35,37 @@ DNS_SERVICE: Final[list[dict[str, Any]]] = [
 
 
 def write_credentials(site: Site, nodes: Iterable[str]) -> None:
-    """A CA, the API server's certificate, and NAME.conf with a token for the administrator and for each node."""
-    here = site.directory
-    new = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "365")
-    site.run(*new, "-subj", "/CN=test-ca", "-keyout", here / "ca.key", "-out", here / "ca.crt")
+    """Write a CA, the API server's certificate, and NAME.conf with a token for the administrator and for each node."""
+    directory = site.directory
+    new_certificate = (
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "365",
+    )
+    site.run(*new_certificate, "-subj", "/CN=test-ca", "-keyout", directory / "ca.key", "-out", directory / "ca.crt")
     site.run(
-        *(*new, "-subj", "/O=system:masters/CN=apiserver", "-keyout", here / "api.key", "-out", here / "api.crt"),
-        *("-CA", here / "ca.crt", "-CAkey", here / "ca.key", "-addext", "basicConstraints=CA:FALSE"),
+        *(
+            *new_certificate,
+            "-subj",
+            "/O=system:masters/CN=apiserver",
+            "-keyout",
+            directory / "api.key",
+            "-out",
+            directory / "api.crt",
+        ),
+        *("-CA", directory / "ca.crt", "-CAkey", directory / "ca.key", "-addext", "basicConstraints=CA:FALSE"),
         *("-addext", f"subjectAltName=IP:{ADDRESS},IP:10.96.0.1,DNS:kubernetes.default.svc"),
     )
     users = {"admin": ("admin", "system:masters")} | {node: (f"system:node:{node}", "system:nodes") for node in nodes}
-    server = {"server": f"https://{ADDRESS}:{API_PORT}", "certificate-authority": str(here / "ca.crt")}
-    with (here / "tokens.csv").open("w") as tokens:
+    server = {"server": f"https://{ADDRESS}:{API_PORT}", "certificate-authority": str(directory / "ca.crt")}
+    with (directory / "tokens.csv").open("w") as tokens:
         for name, (user, group) in users.items():
             token = secrets.token_hex(16)
             print(token, user, user, group, sep=",", file=tokens)
@@ -58,44 +77,44 @@ def write_credentials(site: Site, nodes: Iterable[str]) -> None:
                 "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
                 "current-context": "test",
             }
-            (here / f"{name}.conf").write_text(json.dumps(config))
+            (directory / f"{name}.conf").write_text(json.dumps(config))
 
 
 def start_api_server(site: Site) -> None:
-    """Also the network, and MinIO."""
-    here = site.directory
+    """Create the network bridge, and start etcd, the API server and MinIO."""
+    directory = site.directory
     links = f"link set lo up\nlink add {BRIDGE} type bridge\naddress add {ADDRESS}/24 dev {BRIDGE}\nlink set {BRIDGE} up\n"
     site.run("ip", "-batch", "-", stdin=links)
-    (here / "audit-policy.json").write_text(json.dumps(_AUDIT_POLICY))
-    site.spawn("etcd", "etcd", f"--data-dir={here}/etcd", "--unsafe-no-fsync")
+    (directory / "audit-policy.json").write_text(json.dumps(_AUDIT_POLICY))
+    site.spawn("etcd", "etcd", f"--data-dir={directory}/etcd", "--unsafe-no-fsync")
     site.spawn(
         *("kube-apiserver", "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379"),
         *(f"--advertise-address={ADDRESS}", f"--secure-port={API_PORT}", "--service-cluster-ip-range=10.96.0.0/24"),
-        *(f"--tls-cert-file={here}/api.crt", f"--tls-private-key-file={here}/api.key"),
-        *(f"--client-ca-file={here}/ca.crt", f"--token-auth-file={here}/tokens.csv"),
-        *(f"--kubelet-client-certificate={here}/api.crt", f"--kubelet-client-key={here}/api.key"),
+        *(f"--tls-cert-file={directory}/api.crt", f"--tls-private-key-file={directory}/api.key"),
+        *(f"--client-ca-file={directory}/ca.crt", f"--token-auth-file={directory}/tokens.csv"),
+        *(f"--kubelet-client-certificate={directory}/api.crt", f"--kubelet-client-key={directory}/api.key"),
         "--kubelet-preferred-address-types=InternalIP",
         "--service-account-issuer=https://kubernetes.default.svc",
-        *(f"--service-account-key-file={here}/api.crt", f"--service-account-signing-key-file={here}/api.key"),
+        *(f"--service-account-key-file={directory}/api.crt", f"--service-account-signing-key-file={directory}/api.key"),
         *("--authorization-mode=Node,RBAC", "--enable-admission-plugins=NodeRestriction", "--allow-privileged"),
-        *(f"--audit-policy-file={here}/audit-policy.json", f"--audit-log-path={here}/audit.json"),
+        *(f"--audit-policy-file={directory}/audit-policy.json", f"--audit-log-path={directory}/audit.json"),
         "--enable-aggregator-routing",  # no kube-proxy runs here, so webhooks are called at the addresses of their pods
         "--feature-gates=SizeBasedListCostEstimate=false",  # it needs a newer etcd
     )
     keys = (f"MINIO_ROOT_USER={S3_KEYS['AWS_ACCESS_KEY_ID']}", f"MINIO_ROOT_PASSWORD={S3_KEYS['AWS_SECRET_ACCESS_KEY']}")
     quiet = ("MINIO_BROWSER=off", "MINIO_UPDATE=off", "MINIO_CI_CD=on")
-    site.spawn("minio", "env", *keys, *quiet, "minio", "server", "--quiet", "--address", f"{ADDRESS}:9000", here / "minio")
+    site.spawn("minio", "env", *keys, *quiet, "minio", "server", "--quiet", "--address", f"{ADDRESS}:9000", directory / "minio")
 
 
 def start_controllers(site: Site) -> None:
-    """These need an API server that is ready."""
-    here = site.directory
+    """Start the controller manager, the scheduler and DNS. The API server must be ready."""
+    directory = site.directory
     shared = (f"--kubeconfig={site.kubeconfig}", "--leader-elect=false", "--secure-port=0")
     site.spawn(
         *("kube-controller-manager", "kube-controller-manager", *shared, "--kube-api-qps=200", "--kube-api-burst=400"),
-        *(f"--root-ca-file={here}/ca.crt", f"--flex-volume-plugin-dir={here}/flex", "--pvclaimbinder-sync-period=3s"),
+        *(f"--root-ca-file={directory}/ca.crt", f"--flex-volume-plugin-dir={directory}/flex", "--pvclaimbinder-sync-period=3s"),
     )
     site.spawn("kube-scheduler", "kube-scheduler", *shared)
     zone = f"kubernetes cluster.local {{\nkubeconfig {site.kubeconfig} test\n}}"
-    (here / "Corefile").write_text(f".:53 {{\nbind {ADDRESS}\n{zone}\n}}\n")
-    site.spawn("coredns", "coredns", "-conf", here / "Corefile")
+    (directory / "Corefile").write_text(f".:53 {{\nbind {ADDRESS}\n{zone}\n}}\n")
+    site.spawn("coredns", "coredns", "-conf", directory / "Corefile")

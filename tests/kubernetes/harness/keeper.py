@@ -1,8 +1,8 @@
 """The process that owns a cluster: `python -m tests.kubernetes.harness.keeper DIRECTORY`.
 
-Its child is the first process of new namespaces for processes, mounts and the network: the *site*. Everything else runs in
-there, and dies with it. The keeper prints the child's ID. At SIGTERM, or when its standard input is a pipe and that ends, it
-removes the cluster and the directory. So it cleans up even after a SIGKILL of pytest.
+Its child is PID 1 of new PID, mount and network namespaces, called the *site*. Everything else runs in the site, and dies with
+that child. The keeper prints the child's PID. It removes the cluster and the directory on SIGTERM, or when its standard input
+is a pipe that gets closed. So it cleans up even after a SIGKILL of pytest.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ from typing import NoReturn
 
 from tests.kubernetes.harness import linux
 
-_ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
+_STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 
 
 def _drop_foreign_mounts(needed: list[Path]) -> None:
-    """A new namespace has a copy of every mount, and a copy keeps another test's file system alive after its unmount."""
-    for each in sorted(linux.mounts(), key=lambda each: len(each.point.parts)):
-        system = any(each.point.is_relative_to(top) for top in ("/proc", "/sys", "/dev", "/etc", "/usr"))
-        if not system and not any(path.is_relative_to(each.point) for path in needed):
-            with contextlib.suppress(OSError):  # it went with its parent
-                linux.detach(each.point)
+    """Detach the mounts that the cluster does not need.
+
+    A new namespace has a copy of every mount, and a copy would keep another test's file system alive after its unmount.
+    """
+    for mount in sorted(linux.mounts(), key=lambda mount: len(mount.point.parts)):
+        system = any(mount.point.is_relative_to(top) for top in ("/proc", "/sys", "/dev", "/etc", "/usr"))
+        if not system and not any(path.is_relative_to(mount.point) for path in needed):
+            with contextlib.suppress(OSError):  # already detached with its parent
+                linux.detach(mount.point)
 
 
 def _site(needed: list[Path]) -> NoReturn:
@@ -44,21 +47,21 @@ def _site(needed: list[Path]) -> NoReturn:
         signal.pause()
 
 
-def _end_with_input() -> None:
+def _stop_when_stdin_closes() -> None:
     os.read(0, 1)
     os.kill(os.getpid(), signal.SIGTERM)
 
 
 def main(directory: Path, needed: list[Path]) -> None:
-    signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     if stat.S_ISFIFO(os.fstat(0).st_mode):  # a thread cannot be started after the unshare
-        threading.Thread(target=_end_with_input, daemon=True).start()
+        threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
     linux.unshare(linux.NEW_PIDS)
     site = os.fork()
     if not site:
         _site([path.resolve() for path in (directory, Path.cwd(), Path(sys.prefix), Path(sys.base_prefix), *needed)])
     os.close(1)
-    signal.sigwait(_ENDING)
+    signal.sigwait(_STOP_SIGNALS)
     try:
         for record in directory.glob("node*/pid"):
             linux.kill_namespace(int(record.read_text()))

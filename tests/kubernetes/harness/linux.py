@@ -28,9 +28,9 @@ class Mount(NamedTuple):
     options: str  # of the file system
 
 
-def _checked(result: int, what: object) -> None:
+def _checked(result: int, subject: object) -> None:
     if result:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(what))
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(subject))
 
 
 def unshare(flags: int) -> None:
@@ -52,17 +52,17 @@ def die_with_parent() -> None:
 
 
 def mounts(pid: int | str = "self") -> list[Mount]:
-    found = []
+    entries = []
     for line in Path(f"/proc/{pid}/mountinfo").read_bytes().splitlines():
         before, after = (part.split(b" ") for part in line.split(b" - ", 1))
         point = os.fsdecode(before[4].decode("unicode_escape").encode("latin-1"))
-        found.append(Mount(before[2].decode(), Path(point), after[0].decode(), os.fsdecode(after[2])))
-    return found
+        entries.append(Mount(before[2].decode(), Path(point), after[0].decode(), os.fsdecode(after[2])))
+    return entries
 
 
 @contextlib.contextmanager
 def network_of(pid: int) -> Iterator[None]:
-    """The calling thread is in the network namespace of a process. Sockets that it opens stay there."""
+    """Move the calling thread into a process's network namespace for this context. Sockets opened meanwhile stay there."""
     with open("/proc/thread-self/ns/net") as own, open(f"/proc/{pid}/ns/net") as other:
         _checked(_LIBC.setns(other.fileno(), NEW_NETWORK), "setns")
         try:
@@ -71,10 +71,10 @@ def network_of(pid: int) -> Iterator[None]:
             _checked(_LIBC.setns(own.fileno(), NEW_NETWORK), "setns")
 
 
-def end(pid: int, how: signal.Signals, limit_s: float) -> bool:
-    """Send a signal to any process, and say whether it has ended in time."""
+def end(pid: int, signal_number: signal.Signals, limit_s: float) -> bool:
+    """Signal a process, which need not be a child, and return whether it has exited within `limit_s`."""
     with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pid)) as process:
-        signal.pidfd_send_signal(process.fileno(), how)
+        signal.pidfd_send_signal(process.fileno(), signal_number)
         poll = select.poll()
         poll.register(process, select.POLLIN)
         return bool(poll.poll(limit_s * 1000))
@@ -82,12 +82,12 @@ def end(pid: int, how: signal.Signals, limit_s: float) -> bool:
 
 
 def kill_namespace(init: int) -> None:
-    """Kill the first process of a node, and so all others. A process that waits for a FUSE mount needs an abort to die."""
+    """Kill a node's PID 1, and with it all its processes. If some hang in FUSE requests, abort those connections."""
     with contextlib.ExitStack() as stack:
-        # Opened first: once a connection has ended, its number may be that of another test's mount.
+        # Open the abort files before the kill. Once a connection has closed, another test's mount may reuse its number.
         aborts = []
         with contextlib.suppress(OSError):
-            for device in {each.device for each in mounts(init) if each.kind.partition(".")[0] == "fuse"}:
+            for device in {entry.device for entry in mounts(init) if entry.kind.partition(".")[0] == "fuse"}:
                 with contextlib.suppress(OSError):
                     path = f"/proc/{init}/root{FUSE_CONNECTIONS}/{device.partition(':')[2]}/abort"
                     aborts.append(stack.enter_context(open(path, "wb", buffering=0)))
@@ -98,18 +98,22 @@ def kill_namespace(init: int) -> None:
 
 
 def cgroup_hierarchies() -> list[Mount]:
-    """Those of version 1, or else the one of version 2."""
-    found = [each for each in mounts() if each.point.is_relative_to(CGROUPS)]
-    return [each for each in found if each.kind == "cgroup"] or [each for each in found if each.kind == "cgroup2"]
+    """Return the cgroup v1 hierarchies or, if there are none, the v2 hierarchy."""
+    cgroup_mounts = [entry for entry in mounts() if entry.point.is_relative_to(CGROUPS)]
+    return [entry for entry in cgroup_mounts if entry.kind == "cgroup"] or [
+        entry for entry in cgroup_mounts if entry.kind == "cgroup2"
+    ]
 
 
 def enter_cgroup(name: str) -> None:
     """Move this process into a new control group in every hierarchy. With version 1, it stays within its old limits."""
-    own = [line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines()]
+    memberships = [line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines()]
     for hierarchy in cgroup_hierarchies():
         options = hierarchy.options.split(",")
-        inside = [hierarchy.point / path[1:] for controllers, path in own if controllers.split(",")[0] in options]
-        parent = next(filter(Path.exists, inside), hierarchy.point)
+        current_groups = [
+            hierarchy.point / path[1:] for controllers, path in memberships if controllers.split(",")[0] in options
+        ]
+        parent = next(filter(Path.exists, current_groups), hierarchy.point)
         group = parent / name
         group.mkdir(exist_ok=True)
         if hierarchy.kind == "cgroup2":
@@ -121,12 +125,12 @@ def enter_cgroup(name: str) -> None:
 
 
 def delegate_controllers(group: Path) -> None:
-    """Version 2: let the groups below use every controller. The group itself must be the root, or have no processes."""
+    """Enable every controller for the children of a v2 cgroup, which must be the root or have no processes."""
     (group / "cgroup.subtree_control").write_text(" ".join(f"+{c}" for c in (group / "cgroup.controllers").read_text().split()))
 
 
 def cgroups(prefix: str) -> list[str]:
-    """The groups whose names begin so, and the groups below them; the deepest first."""
+    """List the cgroups whose names start with `prefix`, and their descendants, deepest first."""
     return [folder for folder, _, _ in os.walk(CGROUPS, topdown=False) if f"/{prefix}" in folder]
 
 

@@ -1,4 +1,4 @@
-"""What a test does with objects. Kinds without a namespace, such as nodes and StorageClasses, work through any Namespace."""
+"""Helpers for Kubernetes objects. Cluster-scoped kinds, such as nodes and StorageClasses, work through any Namespace."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ T = TypeVar("T")
 
 
 def eventually(condition: Callable[[], T | None], what: str, limit_s: float = LIMIT_S) -> T:
-    """The first true result of `condition`."""
+    """Poll `condition`, and return its first true result."""
     return wait_for(condition, what, limit_s, every_s=0.2)
 
 
 def is_ready(item: Json) -> bool:
     """Whether a pod or a node is ready, and is not being deleted."""
-    conditions = {each["type"]: each["status"] for each in item["status"].get("conditions", ())}
+    conditions = {condition["type"]: condition["status"] for condition in item["status"].get("conditions", ())}
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in item["metadata"]
 
 
@@ -38,13 +38,13 @@ class Namespace:
 
     def apply(self, *objects: Json | str) -> None:
         """Create or change objects, given as dicts or as YAML with any number of documents. Raises Refused."""
-        for given in objects:
-            for item in filter(None, yaml.safe_load_all(given)) if isinstance(given, str) else [given]:
+        for manifest in objects:
+            for item in filter(None, yaml.safe_load_all(manifest)) if isinstance(manifest, str) else [manifest]:
                 path = self.api.path(item["kind"], item["metadata"].get("namespace", self.name), item["metadata"]["name"])
                 self.api.call("PATCH", f"{path}?fieldManager=test&force=true", item, "application/apply-patch+yaml")
 
     def get(self, kind: str, name: str) -> Json:
-        """The object; an empty dict if there is none."""
+        """Return the object, or an empty dict if it does not exist."""
         return self._unless_missing("GET", kind, name)
 
     def list(self, kind: str, labels: str = "", fields: str = "") -> builtins.list[Json]:
@@ -63,7 +63,7 @@ class Namespace:
             eventually(lambda: self._uid(kind, name) != uid, f"the end of {kind} {name}")
 
     def wait(self, kind: str, name: str, condition: Callable[[Json], Any], limit_s: float = LIMIT_S) -> Json:
-        """The object, once it exists and `condition` is true for it."""
+        """Wait until the object exists and satisfies `condition`, and return it."""
         return eventually(
             lambda: item if (item := self.get(kind, name)) and condition(item) else None, f"{kind} {name}", limit_s
         )
@@ -74,21 +74,25 @@ class Namespace:
 
     def claim(self, name: str, size: str = "1Gi", **spec: Any) -> None:
         """Create a ReadWriteMany claim of the class `keelfs`. `spec` replaces fields of its spec."""
-        usual = {"storageClassName": "keelfs", "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": size}}}
-        self.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": usual | spec})
+        defaults = {
+            "storageClassName": "keelfs",
+            "accessModes": ["ReadWriteMany"],
+            "resources": {"requests": {"storage": size}},
+        }
+        self.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": defaults | spec})
 
     def pod(self, name: str, claim: str = "", *, node: str = "", script: str = "", **spec: Any) -> None:
         """Create a pod of the workload image, with the claim at /data. Its container `main` runs the script once, or sleeps."""
         container: Json = {"name": "main", "image": WORKLOAD}
-        usual: Json = {"containers": [container], "restartPolicy": "Never", "terminationGracePeriodSeconds": 2}
+        defaults: Json = {"containers": [container], "restartPolicy": "Never", "terminationGracePeriodSeconds": 2}
         if script:
             container["command"] = ["sh", "-ec", script]
         if claim:
             container["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
-            usual["volumes"] = [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]
+            defaults["volumes"] = [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]
         if node:
-            usual["nodeSelector"] = {"kubernetes.io/hostname": node}
-        self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": usual | spec})
+            defaults["nodeSelector"] = {"kubernetes.io/hostname": node}
+        self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": defaults | spec})
 
     def kubectl(
         self, *words: str, stdin: str = "", check: bool = True, limit_s: float = LIMIT_S
@@ -110,8 +114,8 @@ class Namespace:
 
     def events(self, name: str = "") -> builtins.list[str]:
         """`REASON: message` for each event of the objects with this name, or of all objects."""
-        found = self.list("event", fields=f"involvedObject.name={name}" if name else "")
-        return [f"{event.get('reason')}: {event.get('message')}" for event in found]
+        events = self.list("event", fields=f"involvedObject.name={name}" if name else "")
+        return [f"{event.get('reason')}: {event.get('message')}" for event in events]
 
     def _uid(self, kind: str, name: str) -> str:
         return str(self.get(kind, name).get("metadata", {}).get("uid", ""))

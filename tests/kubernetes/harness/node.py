@@ -43,7 +43,9 @@ class Node:
 
     @property
     def disk(self) -> Path:
-        """It holds the node's var/lib, var/log and var/cache, without the mounts below them. It survives `power_off`."""
+        """The directory with the node's var/lib, var/log and var/cache, without the mounts below them. It survives
+        `power_off`.
+        """
         return self.site.directory / self.name
 
     @property
@@ -52,7 +54,7 @@ class Node:
 
     @property
     def pid(self) -> int:
-        """Of its first process. /proc/PID/root is the node's file system."""
+        """The host's PID of the node's init process. /proc/PID/root is the node's file system."""
         return int((self.disk / "pid").read_text())
 
     def mounts(self) -> list[linux.Mount]:
@@ -64,7 +66,7 @@ class Node:
         return self.site.run(*enter, *command, stdin=stdin, check=check)
 
     def power_on(self) -> None:
-        """Return when containerd answers. The kubelet needs some seconds more."""
+        """Start the node, and return once containerd answers. The kubelet needs a few more seconds."""
         self._configure()
         namespaces = ("unshare", "--net", "--mount", "--pid", "--uts", "--ipc", "--fork", "--kill-child")
         self.site.spawn(self.name, *namespaces, sys.executable, "-m", "tests.kubernetes.harness.node_init", self.disk)
@@ -86,7 +88,10 @@ class Node:
         wait_for(lambda: self.run("ctr", "version", check=False).returncode == 0, "containerd", LIMIT_S, every_s=0.1)
 
     def power_off(self) -> None:
-        """The network goes first, so no other machine hears of it. Unlike in a real power loss, the page cache survives."""
+        """Simulate a power loss, except that the page cache survives.
+
+        The network is cut first, so that other machines do not see the node's connections close.
+        """
         self.site.run("ip", "link", "delete", self.name)
         linux.kill_namespace(self.pid)
         (self.disk / "pid").unlink()
@@ -96,24 +101,24 @@ class Node:
         self.run("ctr", "--namespace=k8s.io", "images", "import", archive)
 
     def _configure(self) -> None:
-        here = self.disk
-        here.mkdir(exist_ok=True)
+        directory = self.disk
+        directory.mkdir(exist_ok=True)
         addresses = {"type": "host-local", "dataDir": "/run/cni", "subnet": f"10.98.{self.number}.0/24"}
         plugins = [
             {"type": "ptp", "ipam": addresses | {"routes": [{"dst": "0.0.0.0/0"}]}},
             {"type": "portmap", "capabilities": {"portMappings": True}},
         ]
         services = [
-            ["containerd", f"--config={here}/containerd.toml"],
-            ["kubelet", f"--config={here}/kubelet.json", f"--kubeconfig={here}.conf", f"--node-ip={self.address}"],
+            ["containerd", f"--config={directory}/containerd.toml"],
+            ["kubelet", f"--config={directory}/kubelet.json", f"--kubeconfig={directory}.conf", f"--node-ip={self.address}"],
             ["kube-proxy", f"--kubeconfig={self.site.kubeconfig}", "--cluster-cidr=10.98.0.0/16", "--conntrack-max-per-core=0"],
         ]
-        (here / "containerd.toml").write_text(
-            _CONTAINERD.format(pause=PAUSE, prefix=PREFIX, directory=here, registry=registry.NAME)
+        (directory / "containerd.toml").write_text(
+            _CONTAINERD.format(pause=PAUSE, prefix=PREFIX, directory=directory, registry=registry.NAME)
         )
-        (here / "kubelet.json").write_text(json.dumps(self._kubelet()))
-        (here / "00-pods.conflist").write_text(json.dumps({"cniVersion": "0.4.0", "name": "pods", "plugins": plugins}))
-        (here / "services.json").write_text(json.dumps(services))
+        (directory / "kubelet.json").write_text(json.dumps(self._kubelet()))
+        (directory / "00-pods.conflist").write_text(json.dumps({"cniVersion": "0.4.0", "name": "pods", "plugins": plugins}))
+        (directory / "services.json").write_text(json.dumps(services))
 
     def _kubelet(self) -> dict[str, Any]:
         return {

@@ -15,7 +15,7 @@ from typing import Final
 
 from tests.kubernetes.harness import linux
 
-#: A kubelet sets these for the whole machine, unless it finds them set.
+#: A kubelet would set these for the whole machine, unless they already appear to have these values.
 _SYSCTLS: Final = {
     "vm/overcommit_memory": 1,
     "vm/panic_on_oom": 0,
@@ -37,12 +37,12 @@ def _own_cgroups(name: str) -> None:
         (linux.CGROUPS / "init/cgroup.procs").write_text("0")
         linux.delegate_controllers(linux.CGROUPS)
         return
-    for each in linux.mounts():
-        if each.kind in ("cgroup", "cgroup2") and each.point.parent == linux.CGROUPS:
-            linux.detach(each.point)
-    for each in hierarchies:
-        options = [option for option in each.options.split(",") if not option.startswith(("rw", "ro", "release_agent"))]
-        linux.mount("cgroup", each.point, "cgroup", options=",".join(options))
+    for mount in linux.mounts():
+        if mount.kind in ("cgroup", "cgroup2") and mount.point.parent == linux.CGROUPS:
+            linux.detach(mount.point)
+    for mount in hierarchies:
+        options = [option for option in mount.options.split(",") if not option.startswith(("rw", "ro", "release_agent"))]
+        linux.mount("cgroup", mount.point, "cgroup", options=",".join(options))
 
 
 def _own_mounts(directory: Path) -> None:
@@ -67,7 +67,7 @@ def _start(command: list[str]) -> int:
 
 
 def main(directory: Path) -> None:
-    pid = os.readlink("/proc/self")  # as the machine counts: /proc is still its own
+    pid = os.readlink("/proc/self")  # the host's PID, because /proc is still the host's
     _own_cgroups(f"{directory.parent.name}-{directory.name}")
     _own_mounts(directory)
     socket.sethostname(directory.name)

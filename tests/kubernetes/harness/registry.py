@@ -18,13 +18,13 @@ exec {here}/usr/bin/skopeo --insecure-policy --registries-conf={here}/registries
 
 
 def start(site: Site) -> Path:
-    """Returns the directory of skopeo."""
-    here = site.directory / "registry"
-    debian.unpack(_PACKAGES, here)
-    settings = {"version": "0.1", "http": {"addr": NAME}, "storage": {"filesystem": {"rootdirectory": f"{here}/data"}}}
-    (here / "config.yml").write_text(json.dumps(settings))
-    (here / "registries.conf").write_text(f'[[registry]]\nlocation = "{NAME}"\ninsecure = true\n')
-    (here / "skopeo").write_text(_SKOPEO.format(here=here))
-    (here / "skopeo").chmod(0o755)
-    site.spawn("registry", here / "usr/bin/docker-registry", "serve", here / "config.yml")
-    return here
+    """Start the registry, and return the directory that contains skopeo."""
+    directory = site.directory / "registry"
+    debian.unpack(_PACKAGES, directory)
+    settings = {"version": "0.1", "http": {"addr": NAME}, "storage": {"filesystem": {"rootdirectory": f"{directory}/data"}}}
+    (directory / "config.yml").write_text(json.dumps(settings))
+    (directory / "registries.conf").write_text(f'[[registry]]\nlocation = "{NAME}"\ninsecure = true\n')
+    (directory / "skopeo").write_text(_SKOPEO.format(here=directory))
+    (directory / "skopeo").chmod(0o755)
+    site.spawn("registry", directory / "usr/bin/docker-registry", "serve", directory / "config.yml")
+    return directory

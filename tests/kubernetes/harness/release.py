@@ -34,26 +34,26 @@ class Release:
         self.namespace = cluster.namespace("keelfs")
 
     def install(self, values: Json | None = None, *, wait: bool = True) -> None:
-        """Install or upgrade with VALUES and these, and wait until everything is ready. Earlier values are forgotten."""
+        """Install or upgrade the chart with VALUES plus `values`, and wait until it is ready. Earlier values are reset."""
         if (VALUES | (values or {}))["snapshotClass"] == {"enabled": True}:
             snapshots.install(self.cluster)
         self.cluster.new_namespace(self.namespace.name)
         self.namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
-        usual = self.cluster.site.directory / "values.json"
-        usual.write_text(json.dumps(VALUES))
+        defaults_file = self.cluster.site.directory / "values.json"
+        defaults_file.write_text(json.dumps(VALUES))
         self.cluster.site.run(
             *("helm", "upgrade", "--install", "keelfs", CHART, "--namespace", self.namespace.name, "--force-conflicts"),
-            *("--reset-values", "--values", usual, "--values", "-"),
+            *("--reset-values", "--values", defaults_file, "--values", "-"),
             stdin=json.dumps(values or {}),
         )
         if wait:
             self.wait()
 
     def wait(self, but: str = "") -> None:
-        """Until every Job has succeeded, and all pods of the other workloads are up to date and ready."""
+        """Wait until every Job has succeeded and all other workloads are rolled out, except for the one named `but`."""
 
         def is_done(kind: str) -> bool:
-            return all(_DONE[kind](one) for one in self.namespace.list(kind) if one["metadata"]["name"] != but)
+            return all(_DONE[kind](workload) for workload in self.namespace.list(kind) if workload["metadata"]["name"] != but)
 
         for kind in _DONE:
             eventually(partial(is_done, kind), f"each {kind} of the release", 2 * LIMIT_S)
@@ -72,10 +72,10 @@ class Release:
         return str(json.loads(self.keelfs("status", "--json", pod=ask).stdout)["leader"])
 
 
-def _rolled_out(item: Json, wanted: int, *counts: str) -> bool:
+def _rolled_out(item: Json, desired: int, *counts: str) -> bool:
     status = item["status"]
     return status.get("observedGeneration") == item["metadata"]["generation"] and all(
-        status.get(c, 0) == wanted for c in counts
+        status.get(c, 0) == desired for c in counts
     )
 
 

@@ -11,7 +11,7 @@ _LINES: Final = 30
 
 
 def describe(cluster: Kubernetes) -> str:
-    """Nodes, pods, claims, the last events, and the end of every container's log, also of its last run."""
+    """Describe the nodes, pods, claims and recent events, with the log tail of each container's current and previous run."""
     kubectl = ("kubectl", "get", "--all-namespaces", "--request-timeout=20s")
     objects = cluster.site.run(*kubectl, "nodes,pods,pvc", "--output=wide", check=False)
     events = cluster.site.run(*kubectl, "events", "--sort-by=.metadata.creationTimestamp", check=False)

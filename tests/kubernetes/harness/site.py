@@ -14,7 +14,7 @@ from tests.kubernetes.harness import linux
 ROOT: Final = Path(__file__).resolve().parents[3]
 ADDRESS: Final = "10.97.0.1"  # of the control plane, DNS and MinIO. Node N has 10.97.0.(10 + N), and its pods 10.98.N.0/24
 BRIDGE: Final = "nodes"
-LIMIT_S: Final = 180.0  # of every wait: `make test` runs two other groups on the same two cores
+LIMIT_S: Final = 180.0  # the timeout of every wait; `make test` runs two other groups on the same two cores
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Site:
 
     @property
     def kubeconfig(self) -> Path:
-        """That of the administrator."""
+        """The administrator's kubeconfig."""
         return self.directory / "admin.conf"
 
     @property
@@ -35,7 +35,7 @@ class Site:
         return {"PATH": programs.PATH, "HOME": str(self.directory), "KUBECONFIG": str(self.kubeconfig), "PYTHONPATH": str(ROOT)}
 
     def network(self) -> AbstractContextManager[None]:
-        """Meanwhile, this thread and what it starts reach the API server, MinIO, the nodes and the pods by their addresses."""
+        """Return a context in which this thread and its children can reach the API server, MinIO, the nodes and the pods."""
         return linux.network_of(self.pid)
 
     def run(
@@ -43,14 +43,18 @@ class Site:
     ) -> subprocess.CompletedProcess[str]:
         """Run a program in the cluster's network, with kubectl and helm in its PATH."""
         with self.network():
-            done = subprocess.run(
+            process = subprocess.run(
                 command, env=self.environment, input=stdin, capture_output=True, text=True, timeout=limit_s, check=False
             )
-        assert not check or done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
-        return done
+        assert not check or process.returncode == 0, (
+            f"{command} exited with {process.returncode}:\n{process.stdout}{process.stderr}"
+        )
+        return process
 
     def spawn(self, name: str, *command: str | Path) -> None:
-        """Start a program that runs until the cluster ends. Its output is in NAME.log. If it ends, NAME.ended appears."""
+        """Start a program that runs until the cluster stops. Its output goes to NAME.log, and NAME.ended appears if
+        it exits.
+        """
         enter = ("nsenter", f"--target={self.pid}", "--net", "--mount", "--pid", "setsid", "--fork")
         command = ("sh", "-c", '"$@"; touch "$0"', self.directory / f"{name}.ended", *command)
         with (self.directory / f"{name}.log").open("a") as log:

@@ -1,4 +1,4 @@
-"""What a cluster needs for snapshots, besides the chart: the three kinds, without schemas, and a snapshot controller."""
+"""What a cluster needs for snapshots, besides the chart: the three CRDs, without schemas, and a snapshot controller."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _KINDS: Final = {
 
 
 def install(cluster: Kubernetes) -> None:
-    """Unless that is done. It replaces other definitions of the kinds."""
-    everywhere = cluster.namespace()
+    """Install the snapshot CRDs and start the controller, unless that has been done. Replaces existing CRDs for these kinds."""
+    all_namespaces = cluster.namespace()
     if (cluster.site.directory / "snapshot-controller.log").exists():
         return
-    everywhere.apply(*(_definition(plural, *rest) for plural, rest in _KINDS.items()))
+    all_namespaces.apply(*(_definition(plural, *rest) for plural, rest in _KINDS.items()))
     for plural in _KINDS:
-        everywhere.wait("crd", f"{plural}.{GROUP}", _is_established)
+        all_namespaces.wait("crd", f"{plural}.{GROUP}", _is_established)
     cluster.site.spawn("snapshot-controller", sys.executable, "-m", "tests.kubernetes.stand_ins", "snapshot_controller")
 
 
@@ -40,4 +40,4 @@ def _definition(plural: str, kind: str, scope: str) -> Json:
 
 def _is_established(definition: Json) -> bool:
     conditions = definition.get("status", {}).get("conditions") or ()
-    return any((one["type"], one["status"]) == ("Established", "True") for one in conditions)
+    return any((condition["type"], condition["status"]) == ("Established", "True") for condition in conditions)

@@ -13,21 +13,21 @@ from tests.kubernetes.stand_ins import flags
 
 
 async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """The probes and the metrics of --http-endpoint."""
+    """Answer a probe or a metrics request on --http-endpoint."""
     request = await reader.read(65536)
     status = b"200 OK" if request.startswith((b"GET /healthz", b"GET /metrics")) else b"404 Not Found"
     writer.write(b"HTTP/1.0 %b\r\nContent-Length: 0\r\n\r\n" % status)
     writer.close()
 
 
-async def main(role: str, given: Namespace) -> None:
-    if given.http_endpoint:
-        host, _, port = given.http_endpoint.rpartition(":")
+async def main(role: str, args: Namespace) -> None:
+    if args.http_endpoint:
+        host, _, port = args.http_endpoint.rpartition(":")
         await asyncio.start_server(_answer, host, int(port))
     async with asyncio.TaskGroup() as tasks:
-        working = tasks.create_task(importlib.import_module(f"{__package__}.{role}").run(given))
+        task = tasks.create_task(importlib.import_module(f"{__package__}.{role}").run(args))
         await until_stopped()
-        working.cancel()
+        task.cancel()
 
 
 if __name__ == "__main__":

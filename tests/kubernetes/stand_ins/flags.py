@@ -34,7 +34,7 @@ _FLAGS: Final[dict[str, dict[str, Any]]] = {
 
 
 def parse(role: str, words: Sequence[str]) -> argparse.Namespace:
-    """Exits after a wrong flag."""
+    """Parse the flags of a role. Exits if a flag is invalid."""
     parser = argparse.ArgumentParser(role, allow_abbrev=False)
     for name, default in _FLAGS[role].items():
         if isinstance(default, bool):

@@ -16,12 +16,12 @@ BEING_DELETED: Final = "snapshot.storage.kubernetes.io/volumesnapshot-being-dele
 SECRET_OF_CONTENT: Final = "snapshot.storage.kubernetes.io/deletion-secret-"
 
 
-def at(one: Json | None, *keys: str) -> Any:
+def at(resource: Json | None, *keys: str) -> Any:
     """A nested field; None if it is missing."""
-    found: Any = one
+    value: Any = resource
     for key in keys:
-        found = found.get(key) if found else None
-    return found
+        value = value.get(key) if value else None
+    return value
 
 
 def binary_quantity(size: int) -> str:
@@ -31,9 +31,9 @@ def binary_quantity(size: int) -> str:
     return f"{size // 1024**power}{units[power]}"
 
 
-def reference_to(one: Json) -> Json:
-    metadata = {key: one["metadata"][key] for key in ("name", "namespace", "uid")}
-    return {"apiVersion": one["apiVersion"], "kind": one["kind"], **metadata}
+def reference_to(resource: Json) -> Json:
+    metadata = {key: resource["metadata"][key] for key in ("name", "namespace", "uid")}
+    return {"apiVersion": resource["apiVersion"], "kind": resource["kind"], **metadata}
 
 
 def secret_in(strings: Json | None, prefix: str) -> Json:
@@ -45,12 +45,12 @@ def prefixed(prefix: str, strings: Json) -> Json:
     return {prefix + key: value for key, value in strings.items()}
 
 
-def has_finalizer(one: Json, name: str) -> bool:
-    return name in one["metadata"].get("finalizers", ())
+def has_finalizer(resource: Json, name: str) -> bool:
+    return name in resource["metadata"].get("finalizers", ())
 
 
-async def set_finalizer(api: Api, kind: ResourceKind, one: Json, name: str, *, present: bool) -> None:
-    """By an update, which needs more rights than a patch of the status."""
-    if has_finalizer(one, name) != present:
-        others = [each for each in one["metadata"].get("finalizers", ()) if each != name]
-        await api.replace(kind, one | {"metadata": one["metadata"] | {"finalizers": others + [name] * present}})
+async def set_finalizer(api: Api, kind: ResourceKind, resource: Json, name: str, *, present: bool) -> None:
+    """Add or remove a finalizer. This updates the object, which needs more rights than patching its status."""
+    if has_finalizer(resource, name) != present:
+        others = [finalizer for finalizer in resource["metadata"].get("finalizers", ()) if finalizer != name]
+        await api.replace(kind, resource | {"metadata": resource["metadata"] | {"finalizers": others + [name] * present}})

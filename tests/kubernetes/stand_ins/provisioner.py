@@ -39,51 +39,54 @@ _MODES: Final = {
 }
 
 
-async def run(given: Namespace) -> None:
-    own = Provisioner("provisioner", given)
+async def run(args: Namespace) -> None:
+    provisioner = Provisioner("provisioner", args)
     with contextlib.suppress(ApiError):
-        await own.api.listing(SNAPSHOT)
-        own.sweeps = True
-    await own.serve(
-        given.worker_threads,
-        Duty(CLAIM, _needs_volume, own.provision, "ProvisioningFailed"),
-        Duty(PERSISTENT_VOLUME, _is_released, own.delete, "VolumeFailedDelete"),
-        Duty(CLAIM, lambda claim: objects.has_finalizer(claim, _PROTECTION[CLAIM]), own.release_original, "Cloning"),
+        await provisioner.api.listing(SNAPSHOT)
+        provisioner.sweeps = True
+    await provisioner.serve(
+        args.worker_threads,
+        Duty(CLAIM, _needs_volume, provisioner.provision, "ProvisioningFailed"),
+        Duty(PERSISTENT_VOLUME, _is_released, provisioner.delete, "VolumeFailedDelete"),
+        Duty(CLAIM, lambda claim: objects.has_finalizer(claim, _PROTECTION[CLAIM]), provisioner.release_original, "Cloning"),
     )
 
 
 class Provisioner(Sidecar):
-    def __init__(self, role: str, given: Namespace) -> None:
-        super().__init__(role, given)
-        self.sweeps = False  # only if the snapshot CRDs existed at its start
-        self._delayed_s: dict[tuple[str, str], float] = {}  # until when, by the uids of claim and class
+    def __init__(self, role: str, args: Namespace) -> None:
+        super().__init__(role, args)
+        self.sweeps = False  # set if the snapshot CRDs existed at startup
+        # The earliest time of the next attempt, by the UIDs of claim and class.
+        self._delayed_s: dict[tuple[str, str], float] = {}
 
     async def provision(self, claim: Json) -> None:
         spec, name = claim["spec"], _volume_name(claim)
         if await self.api.get(PERSISTENT_VOLUME, name):
             return
-        if not (chosen := await self.api.get(STORAGE_CLASS, spec["storageClassName"])):
+        if not (storage_class := await self.api.get(STORAGE_CLASS, spec["storageClassName"])):
             raise ClientError(f'storageclass "{spec["storageClassName"]}" not found')
-        attempt = claim["metadata"]["uid"], chosen["metadata"]["uid"]
+        attempt = claim["metadata"]["uid"], storage_class["metadata"]["uid"]
         if time.monotonic() < self._delayed_s.get(attempt, 0):
             raise Postponed("the next attempt waits, because the driver has answered InvalidArgument")
-        if chosen["volumeBindingMode"] == "WaitForFirstConsumer" and not at(claim, "metadata", "annotations", _SELECTED_NODE):
+        if storage_class["volumeBindingMode"] == "WaitForFirstConsumer" and not at(
+            claim, "metadata", "annotations", _SELECTED_NODE
+        ):
             return
         await self.api.event(claim, "Provisioning", "External provisioner is provisioning volume")
-        parameters = {key: value for key, value in chosen["parameters"].items() if not key.startswith(names.CSI_PREFIX)}
-        if self.given.extra_create_metadata:
+        parameters = {key: value for key, value in storage_class["parameters"].items() if not key.startswith(names.CSI_PREFIX)}
+        if self.args.extra_create_metadata:
             metadata = claim["metadata"]
             parameters |= {
                 names.CLAIM_NAME: metadata["name"],
                 names.CLAIM_NAMESPACE: metadata["namespace"],
                 names.PV_NAME: name,
             }
-        source, topology = await self._source(claim), await self._topology(claim, chosen)
+        source, topology = await self._source(claim), await self._topology(claim, storage_class)
         await self._protect_source(claim, present=True)
         try:
             answer = await self.call(
                 "CreateVolume",
-                _secret_for("provisioner", claim, chosen),
+                _secret_for("provisioner", claim, storage_class),
                 name=name,
                 parameters=parameters,
                 capacity_range={"required_bytes": _request_of(claim)},
@@ -93,13 +96,13 @@ class Provisioner(Sidecar):
             )
         except CallFailed as error:
             if error.code is StatusCode.INVALID_ARGUMENT:
-                self._delayed_s[attempt] = time.monotonic() + self.given.retry_interval_max
+                self._delayed_s[attempt] = time.monotonic() + self.args.retry_interval_max
             raise
         if 0 < answer.volume.capacity_bytes < _request_of(claim):
             raise ClientError(f"the new volume has only {answer.volume.capacity_bytes} bytes")
         if _source_of(claim)[0] is SNAPSHOT:
             await self._protect_source(claim, present=False)
-        await self.api.create(PERSISTENT_VOLUME, self._volume(claim, chosen, answer.volume))
+        await self.api.create(PERSISTENT_VOLUME, self._volume(claim, storage_class, answer.volume))
         await self.api.event(claim, "ProvisioningSucceeded", f"Successfully provisioned volume {name}")
 
     async def delete(self, volume: Json) -> None:
@@ -115,7 +118,7 @@ class Provisioner(Sidecar):
             raise ClientError("a pending claim is a clone of this one")
 
     async def maintain(self) -> None:
-        """Removes the finalizers that failed restores have left."""
+        """Periodically remove the finalizers that failed restores have left."""
         while self.sweeps:
             with contextlib.suppress(ApiError):
                 for snapshot in (await self.api.listing(SNAPSHOT)).items:
@@ -124,9 +127,12 @@ class Provisioner(Sidecar):
             await asyncio.sleep(SWEEP_S)
 
     async def _release(self, kind: ResourceKind, source: Json) -> bool:
-        """Unless a pending claim needs the source."""
+        """Remove a data source's protection finalizer, unless a pending claim needs it. Returns whether it was removed."""
         claims = (await self.api.listing(CLAIM, source["metadata"]["namespace"])).items
-        if any(_source_of(one) == (kind, source["metadata"]["name"]) and one["status"]["phase"] == "Pending" for one in claims):
+        if any(
+            _source_of(claim) == (kind, source["metadata"]["name"]) and claim["status"]["phase"] == "Pending"
+            for claim in claims
+        ):
             return False
         await objects.set_finalizer(self.api, kind, source, _PROTECTION[kind], present=False)
         return True
@@ -140,67 +146,82 @@ class Provisioner(Sidecar):
         kind, name = _source_of(claim)
         if not name:
             return None
-        found = await self.api.get(kind, name, claim["metadata"]["namespace"])
-        if not found or "deletionTimestamp" in found["metadata"]:
+        data_source = await self.api.get(kind, name, claim["metadata"]["namespace"])
+        if not data_source or "deletionTimestamp" in data_source["metadata"]:
             raise ClientError(f"the data source {name} does not exist, or is being deleted")
-        content = await self.api.get(CONTENT, at(found, "status", "boundVolumeSnapshotContentName"))
-        if content and found["status"]["readyToUse"]:
-            least = quantity(found["status"]["restoreSize"])
+        content = await self.api.get(CONTENT, at(data_source, "status", "boundVolumeSnapshotContentName"))
+        if content and data_source["status"]["readyToUse"]:
+            min_bytes = quantity(data_source["status"]["restoreSize"])
             source = {"snapshot": {"snapshot_id": content["status"]["snapshotHandle"]}}
-        elif volume := await self.api.get(PERSISTENT_VOLUME, at(found, "spec", "volumeName")):
-            least, source = _request_of(found), {"volume": {"volume_id": volume["spec"]["csi"]["volumeHandle"]}}
+        elif volume := await self.api.get(PERSISTENT_VOLUME, at(data_source, "spec", "volumeName")):
+            min_bytes, source = _request_of(data_source), {"volume": {"volume_id": volume["spec"]["csi"]["volumeHandle"]}}
         else:
             raise ClientError(f"the data source {name} is not ready, or not bound")
-        if _request_of(claim) < least:
-            raise ClientError(f"the request of {_request_of(claim)} bytes is less than the size {least} of the source {name}")
+        if _request_of(claim) < min_bytes:
+            raise ClientError(
+                f"the request of {_request_of(claim)} bytes is less than the size {min_bytes} of the source {name}"
+            )
         return source
 
-    async def _topology(self, claim: Json, chosen: Json) -> Json | None:
-        """`allowedTopologies` must have one key in each term. The selected node's place comes first."""
+    async def _topology(self, claim: Json, storage_class: Json) -> Json | None:
+        """Return the topology requirements for CreateVolume, with the selected node's topology preferred.
+
+        Each term of `allowedTopologies` must have exactly one key.
+        """
         selected = at(claim, "metadata", "annotations", _SELECTED_NODE)
-        if not (selected or "allowedTopologies" in chosen or self.given.immediate_topology):
+        if not (selected or "allowedTopologies" in storage_class or self.args.immediate_topology):
             return None
-        offered = {one.service.type for one in (await self.call("GetPluginCapabilities", None)).capabilities}
-        if csi.PluginCapability.Service.VOLUME_ACCESSIBILITY_CONSTRAINTS not in offered:
+        capabilities = {capability.service.type for capability in (await self.call("GetPluginCapabilities", None)).capabilities}
+        if csi.PluginCapability.Service.VOLUME_ACCESSIBILITY_CONSTRAINTS not in capabilities:
             return None
         labels = {node["metadata"]["name"]: node["metadata"]["labels"] for node in (await self.api.listing(NODE)).items}
-        of_nodes = {
+        node_topologies = {
             node["metadata"]["name"]: {key: labels[node["metadata"]["name"]][key] for key in driver["topologyKeys"]}
             for node in (await self.api.listing(CSI_NODE)).items
             for driver in node["spec"]["drivers"] or ()
             if driver["name"] == names.DRIVER
         }
-        if selected and selected not in of_nodes:
+        if selected and selected not in node_topologies:
             raise ClientError(f"the driver is not registered on the node {selected}")
-        terms = [term["matchLabelExpressions"][0] for term in chosen.get("allowedTopologies", ())]
-        places = [{term["key"]: value} for term in terms for value in term["values"]] or [*of_nodes.values()]
-        preferred = sorted(places, key=lambda place: not place.items() <= of_nodes.get(selected, {}).items())
-        return {"requisite": [{"segments": one} for one in places], "preferred": [{"segments": one} for one in preferred]}
+        terms = [term["matchLabelExpressions"][0] for term in storage_class.get("allowedTopologies", ())]
+        topologies = [{term["key"]: value} for term in terms for value in term["values"]] or [*node_topologies.values()]
+        preferred = sorted(topologies, key=lambda topology: not topology.items() <= node_topologies.get(selected, {}).items())
+        return {
+            "requisite": [{"segments": topology} for topology in topologies],
+            "preferred": [{"segments": topology} for topology in preferred],
+        }
 
-    def _volume(self, claim: Json, chosen: Json, made: csi.Volume) -> Json:
+    def _volume(self, claim: Json, storage_class: Json, volume: csi.Volume) -> Json:
         modes = claim["spec"]["accessModes"]
         source = {
             "driver": names.DRIVER,
-            "volumeHandle": made.volume_id,
-            "volumeAttributes": {**made.volume_context, "storage.kubernetes.io/csiProvisionerIdentity": "stand-in"},
-            "readOnly": self.given.controller_publish_readonly and modes == ["ReadOnlyMany"],
+            "volumeHandle": volume.volume_id,
+            "volumeAttributes": {**volume.volume_context, "storage.kubernetes.io/csiProvisionerIdentity": "stand-in"},
+            "readOnly": self.args.controller_publish_readonly and modes == ["ReadOnlyMany"],
         }
         spec = {
-            "csi": source | {field: _secret_for(use, claim, chosen) or None for use, field in _REFERENCES.items()},
+            "csi": source | {field: _secret_for(use, claim, storage_class) or None for use, field in _REFERENCES.items()},
             "claimRef": objects.reference_to(claim),
-            "capacity": {"storage": objects.binary_quantity(made.capacity_bytes or _request_of(claim))},
+            "capacity": {"storage": objects.binary_quantity(volume.capacity_bytes or _request_of(claim))},
             "accessModes": modes,
-            "storageClassName": chosen["metadata"]["name"],
-            "persistentVolumeReclaimPolicy": chosen["reclaimPolicy"],
-            "mountOptions": chosen.get("mountOptions"),
+            "storageClassName": storage_class["metadata"]["name"],
+            "persistentVolumeReclaimPolicy": storage_class["reclaimPolicy"],
+            "mountOptions": storage_class.get("mountOptions"),
         }
         if terms := [
-            {"matchExpressions": [{"key": key, "operator": "In", "values": [value]} for key, value in place.segments.items()]}
-            for place in made.accessible_topology
+            {
+                "matchExpressions": [
+                    {"key": key, "operator": "In", "values": [value]} for key, value in topology.segments.items()
+                ]
+            }
+            for topology in volume.accessible_topology
         ]:
             spec["nodeAffinity"] = {"required": {"nodeSelectorTerms": terms}}
-        annotations = {_PROVISIONED_BY: names.DRIVER, **objects.prefixed(_SECRET, _secret_for("provisioner", claim, chosen))}
-        finalizers = [_FINALIZER] if chosen["reclaimPolicy"] == "Delete" else []
+        annotations = {
+            _PROVISIONED_BY: names.DRIVER,
+            **objects.prefixed(_SECRET, _secret_for("provisioner", claim, storage_class)),
+        }
+        finalizers = [_FINALIZER] if storage_class["reclaimPolicy"] == "Delete" else []
         return {"metadata": {"name": _volume_name(claim), "annotations": annotations, "finalizers": finalizers}, "spec": spec}
 
 
@@ -213,16 +234,16 @@ def _request_of(claim: Json) -> int:
 
 
 def _source_of(claim: Json) -> tuple[ResourceKind, str]:
-    """The name is empty if the claim has none."""
+    """Return the kind and name of a claim's data source. The name is empty if it has none."""
     source = claim["spec"].get("dataSource", {})
     return SNAPSHOT if source.get("kind") == SNAPSHOT.name else CLAIM, source.get("name", "")
 
 
-def _secret_for(use: str, claim: Json, chosen: Json) -> Json:
-    metadata, given = claim["metadata"], chosen["parameters"]
-    known = {"pv.name": _volume_name(claim), "pvc.name": metadata["name"], "pvc.namespace": metadata["namespace"]}
-    named = secret_in(given, f"{names.CSI_PREFIX}{use}-secret-") or secret_in(given, f"{names.CSI_PREFIX}secret-")
-    return {key: PLACEHOLDER.sub(lambda found: known[found[1]], text) for key, text in named.items()}
+def _secret_for(use: str, claim: Json, storage_class: Json) -> Json:
+    metadata, parameters = claim["metadata"], storage_class["parameters"]
+    substitutions = {"pv.name": _volume_name(claim), "pvc.name": metadata["name"], "pvc.namespace": metadata["namespace"]}
+    reference = secret_in(parameters, f"{names.CSI_PREFIX}{use}-secret-") or secret_in(parameters, f"{names.CSI_PREFIX}secret-")
+    return {key: PLACEHOLDER.sub(lambda match: substitutions[match[1]], text) for key, text in reference.items()}
 
 
 def _needs_volume(claim: Json) -> bool:

@@ -14,17 +14,19 @@ from keelfs.csi.informer import Informer
 
 
 class Postponed(ClientError):
-    """The work is tried again later, and no event says so."""
+    """Raised to retry the work later without recording an event."""
 
 
 @dataclass(frozen=True)
 class Duty:
+    """One control loop: it calls `act` for each object of `kind` for which `is_due` is true."""
+
     kind: ResourceKind
     is_due: Callable[[Json], Any]
     act: Callable[[Json], Awaitable[None]]  # raises ClientError to be called again
-    failure: str  # the reason of the event then
-    #: Only a change of this value queues an object at once.
-    watched: Callable[[Json], Any] = lambda one: one["metadata"]["resourceVersion"]
+    failure: str  # the reason of the event that reports such an error
+    #: An object is queued immediately only if the value of this function changes.
+    watched: Callable[[Json], Any] = lambda resource: resource["metadata"]["resourceVersion"]
 
 
 class Queue:
@@ -34,16 +36,18 @@ class Queue:
         self._changed: set[tuple[str, str]] = set()
         self._running: set[tuple[str, str]] = set()
         self._failures: Counter[tuple[str, str]] = Counter()
-        self._seen: dict[str, Any] = {}  # by uid
+        self._last_watched: dict[str, Any] = {}  # by uid
 
     async def run(self, workers: int) -> None:
-        await asyncio.gather(Informer(self._api, self._duty.kind, self._see).run(), *(self._work() for _ in range(workers)))
+        await asyncio.gather(
+            Informer(self._api, self._duty.kind, self._on_change).run(), *(self._work() for _ in range(workers))
+        )
 
-    def _see(self, one: Json) -> None:
-        uid, watched = one["metadata"]["uid"], self._duty.watched(one)
-        if self._duty.is_due(one) and self._seen.get(uid) != watched:
-            self._seen[uid] = watched
-            self._add((one["metadata"]["name"], one["metadata"].get("namespace", "")))
+    def _on_change(self, resource: Json) -> None:
+        uid, watched = resource["metadata"]["uid"], self._duty.watched(resource)
+        if self._duty.is_due(resource) and self._last_watched.get(uid) != watched:
+            self._last_watched[uid] = watched
+            self._add((resource["metadata"]["name"], resource["metadata"].get("namespace", "")))
 
     def _add(self, key: tuple[str, str]) -> None:
         if key not in self._changed and key not in self._running:
@@ -52,19 +56,19 @@ class Queue:
 
     async def _work(self) -> None:
         while True:
-            key, one = await self._ready.get(), None
+            key, resource = await self._ready.get(), None
             self._changed.remove(key)
             self._running.add(key)
             try:
-                if (one := await self._api.get(self._duty.kind, *key)) and self._duty.is_due(one):
-                    await self._duty.act(one)
+                if (resource := await self._api.get(self._duty.kind, *key)) and self._duty.is_due(resource):
+                    await self._duty.act(resource)
                 del self._failures[key]
             except ClientError as error:
                 print(self._duty.failure, key, error, flush=True)
                 asyncio.get_running_loop().call_later(min(2 ** self._failures[key], self._retry_max_s), self._add, key)
                 self._failures[key] += 1
-                if one and not isinstance(error, Postponed):
-                    await self._api.event(one, self._duty.failure, str(error), warning=True)
+                if resource and not isinstance(error, Postponed):
+                    await self._api.event(resource, self._duty.failure, str(error), warning=True)
             self._running.remove(key)
             if key in self._changed:
                 self._ready.put_nowait(key)

@@ -13,14 +13,14 @@ from keelfs.protos import csi_pb2_grpc
 from tests.kubernetes.stand_ins.sidecar import channel_to, wait_for_driver
 
 
-async def run(given: Namespace) -> None:
-    async with channel_to(given.csi_address) as channel:
+async def run(args: Namespace) -> None:
+    async with channel_to(args.csi_address) as channel:
         await wait_for_driver(channel)
-        name = (await csi_pb2_grpc.IdentityStub(channel).GetPluginInfo(csi.GetPluginInfoRequest(), timeout=given.timeout)).name
+        name = (await csi_pb2_grpc.IdentityStub(channel).GetPluginInfo(csi.GetPluginInfoRequest(), timeout=args.timeout)).name
     refusal: asyncio.Future[bytes] = asyncio.Future()
 
     async def describe(request: bytes, context: object) -> bytes:
-        fields = [text.encode() for text in ("CSIPlugin", name, given.kubelet_registration_path, "1.0.0")]
+        fields = [text.encode() for text in ("CSIPlugin", name, args.kubelet_registration_path, "1.0.0")]
         assert max(map(len, fields)) < 128, "a length must fit into one byte"
         return b"".join(bytes([number << 3 | 2, len(field)]) + field for number, field in enumerate(fields, 1))
 
@@ -32,7 +32,7 @@ async def run(given: Namespace) -> None:
     calls = {"GetInfo": describe, "NotifyRegistrationStatus": notify}
     handlers = {call: grpc.unary_unary_rpc_method_handler(answer) for call, answer in calls.items()}
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("pluginregistration.Registration", handlers)])
-    server.add_insecure_port(f"unix:{given.plugin_registration_path}/{name}-reg.sock")
+    server.add_insecure_port(f"unix:{args.plugin_registration_path}/{name}-reg.sock")
     await server.start()
     try:
         sys.exit(f"the kubelet has refused the driver: {await refusal!r}")

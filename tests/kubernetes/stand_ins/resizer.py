@@ -12,9 +12,9 @@ from tests.kubernetes.stand_ins.queue import Duty
 from tests.kubernetes.stand_ins.sidecar import Sidecar
 
 
-async def run(given: Namespace) -> None:
-    own = Resizer("resizer", given)
-    await own.serve(given.workers, Duty(CLAIM, _has_grown, own.expand, "VolumeResizeFailed"))
+async def run(args: Namespace) -> None:
+    resizer = Resizer("resizer", args)
+    await resizer.serve(args.workers, Duty(CLAIM, _has_grown, resizer.expand, "VolumeResizeFailed"))
 
 
 class Resizer(Sidecar):
@@ -22,14 +22,14 @@ class Resizer(Sidecar):
         name, size = claim["spec"]["volumeName"], claim["spec"]["resources"]["requests"]
         source = at(await self.api.get(PERSISTENT_VOLUME, name), "spec", "csi")
         if at(source, "driver") == DRIVER:
-            wanted = {"volume_id": source["volumeHandle"], "capacity_range": {"required_bytes": quantity(size["storage"])}}
-            grown = await self.call("ControllerExpandVolume", source.get("controllerExpandSecretRef"), **wanted)
-            size = {"storage": binary_quantity(grown.capacity_bytes)}
+            request = {"volume_id": source["volumeHandle"], "capacity_range": {"required_bytes": quantity(size["storage"])}}
+            response = await self.call("ControllerExpandVolume", source.get("controllerExpandSecretRef"), **request)
+            size = {"storage": binary_quantity(response.capacity_bytes)}
             await self.api.patch(PERSISTENT_VOLUME, name, "", {"spec": {"capacity": size}})
             metadata = claim["metadata"]
             await self.api.patch(CLAIM, metadata["name"], metadata["namespace"], {"status": {"capacity": size}}, status=True)
 
 
 def _has_grown(claim: Json) -> bool:
-    has = at(claim, "status", "capacity", "storage")
-    return bool(has) and quantity(claim["spec"]["resources"]["requests"]["storage"]) > quantity(has)
+    capacity = at(claim, "status", "capacity", "storage")
+    return bool(capacity) and quantity(claim["spec"]["resources"]["requests"]["storage"]) > quantity(capacity)

@@ -1,4 +1,4 @@
-"""Stands in for the cluster's snapshot controller, which is no part of the chart. It uses only the default class."""
+"""Stands in for the cluster's snapshot controller, which is not part of the chart. It uses only the default class."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _FINALIZER: Final = "snapshot.storage.kubernetes.io/volumesnapshot-bound-protect
 _DEFAULT: Final = "snapshot.storage.kubernetes.io/is-default-class"
 
 
-async def run(given: Namespace) -> None:
+async def run(args: Namespace) -> None:
     api = Api.connect("snapshot-controller")
     await Queue(api, Duty(SNAPSHOT, _is_due, partial(settle, api), "Waiting"), retry_max_s=1).run(workers=1)
 
 
 async def settle(api: Api, snapshot: Json) -> None:
-    """Raises ClientError while the sidecar has not done its part."""
+    """Reconcile a VolumeSnapshot with its content. Raises ClientError until the snapshotter sidecar has done its part."""
     metadata = snapshot["metadata"]
     imported = snapshot["spec"]["source"].get("volumeSnapshotContentName")
     content = await api.get(CONTENT, name := imported or f"snapcontent-{metadata['uid']}")
@@ -40,11 +40,15 @@ async def settle(api: Api, snapshot: Json) -> None:
         raise ClientError(f"{name} does not exist")
     content = content or await api.create(CONTENT, await _content_for(api, snapshot, name))
     await objects.set_finalizer(api, CONTENT, content, objects.CONTENT_FINALIZER, present=True)
-    told = content.get("status", {})
-    status = {"boundVolumeSnapshotContentName": name, "readyToUse": bool(told.get("readyToUse")), "error": told.get("error")}
+    content_status = content.get("status", {})
+    status = {
+        "boundVolumeSnapshotContentName": name,
+        "readyToUse": bool(content_status.get("readyToUse")),
+        "error": content_status.get("error"),
+    }
     if status["readyToUse"]:
-        status["restoreSize"] = objects.binary_quantity(told["restoreSize"])
-        status["creationTime"] = timestamp(told["creationTime"] / 1e9)
+        status["restoreSize"] = objects.binary_quantity(content_status["restoreSize"])
+        status["creationTime"] = timestamp(content_status["creationTime"] / 1e9)
     await api.patch(SNAPSHOT, metadata["name"], metadata["namespace"], {"status": status}, status=True)
     if not status["readyToUse"]:
         raise ClientError(f"{name} is not ready")
@@ -53,7 +57,11 @@ async def settle(api: Api, snapshot: Json) -> None:
 async def _content_for(api: Api, snapshot: Json, name: str) -> Json:
     claim = await api.get(CLAIM, snapshot["spec"]["source"]["persistentVolumeClaimName"], snapshot["metadata"]["namespace"])
     source = at(await api.get(PERSISTENT_VOLUME, at(claim, "spec", "volumeName")), "spec", "csi")
-    classes = [one for one in (await api.listing(SNAPSHOT_CLASS)).items if at(one, "metadata", "annotations", _DEFAULT)]
+    classes = [
+        snapshot_class
+        for snapshot_class in (await api.listing(SNAPSHOT_CLASS)).items
+        if at(snapshot_class, "metadata", "annotations", _DEFAULT)
+    ]
     if not source or not classes:
         raise ClientError("the claim is not bound, or there is no default VolumeSnapshotClass")
     secret = objects.secret_in(classes[0].get("parameters"), f"{CSI_PREFIX}snapshotter-secret-")

@@ -16,13 +16,15 @@ from tests.kubernetes.stand_ins.objects import BEING_CREATED, BEING_DELETED, CON
 from tests.kubernetes.stand_ins.queue import Duty
 from tests.kubernetes.stand_ins.sidecar import CallFailed, Sidecar
 
-#: After these, the snapshot may still appear.
+#: After CreateSnapshot fails with one of these codes, the snapshot may still appear.
 NOT_FINAL: Final = (Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.ABORTED)
 
 
-async def run(given: Namespace) -> None:
-    own = Snapshotter("snapshotter", given)
-    await own.serve(given.worker_threads, Duty(CONTENT, _is_due, own.settle, "SnapshotContentCheckandUpdateFailed", _watched))
+async def run(args: Namespace) -> None:
+    snapshotter = Snapshotter("snapshotter", args)
+    await snapshotter.serve(
+        args.worker_threads, Duty(CONTENT, _is_due, snapshotter.settle, "SnapshotContentCheckandUpdateFailed", _watched)
+    )
 
 
 class Snapshotter(Sidecar):
@@ -42,42 +44,44 @@ class Snapshotter(Sidecar):
 
     async def _create(self, content: Json) -> None:
         owner, name = content["spec"]["volumeSnapshotRef"], content["metadata"]["name"]
-        wanted = {"name": f"snapshot-{owner['uid']}", "source_volume_id": content["spec"]["source"]["volumeHandle"]}
-        parameters = {names.SNAPSHOT_NAMESPACE: owner["namespace"]} if self.given.extra_create_metadata else {}
+        request = {"name": f"snapshot-{owner['uid']}", "source_volume_id": content["spec"]["source"]["volumeHandle"]}
+        parameters = {names.SNAPSHOT_NAMESPACE: owner["namespace"]} if self.args.extra_create_metadata else {}
         await self._mark(name, "yes")
         try:
-            made = (await self.call("CreateSnapshot", _secret_of(content), parameters=parameters, **wanted)).snapshot
+            snapshot = (await self.call("CreateSnapshot", _secret_of(content), parameters=parameters, **request)).snapshot
         except CallFailed as error:
             if error.code not in NOT_FINAL:
                 await self._mark(name, None)
             raise
-        await self._record(name, made)
+        await self._record(name, snapshot)
         await self._mark(name, None)
 
     async def _import(self, content: Json) -> None:
-        """It never calls GetSnapshot, and believes any handle if the driver has no ListSnapshots."""
+        """Import an existing snapshot. This never calls GetSnapshot, and trusts any handle if the driver has no
+        ListSnapshots.
+        """
         handle = content["spec"]["source"]["snapshotHandle"]
-        found = csi.Snapshot(snapshot_id=handle, ready_to_use=True)
-        offered = {one.rpc.type for one in (await self.call("ControllerGetCapabilities", None)).capabilities}
-        if csi.ControllerServiceCapability.RPC.LIST_SNAPSHOTS in offered:
-            chosen = await self.api.get(SNAPSHOT_CLASS, content["spec"].get("volumeSnapshotClassName", ""))
-            secret = objects.secret_in(at(chosen, "parameters"), f"{names.CSI_PREFIX}snapshotter-list-secret-")
+        snapshot = csi.Snapshot(snapshot_id=handle, ready_to_use=True)
+        capabilities = {capability.rpc.type for capability in (await self.call("ControllerGetCapabilities", None)).capabilities}
+        if csi.ControllerServiceCapability.RPC.LIST_SNAPSHOTS in capabilities:
+            snapshot_class = await self.api.get(SNAPSHOT_CLASS, content["spec"].get("volumeSnapshotClassName", ""))
+            secret = objects.secret_in(at(snapshot_class, "parameters"), f"{names.CSI_PREFIX}snapshotter-list-secret-")
             if not (entries := (await self.call("ListSnapshots", secret, snapshot_id=handle)).entries):
                 raise ClientError(f"the driver knows no snapshot {handle}")
-            found = entries[0].snapshot
-        await self._record(content["metadata"]["name"], found)
+            snapshot = entries[0].snapshot
+        await self._record(content["metadata"]["name"], snapshot)
 
     async def _mark(self, name: str, value: str | None) -> None:
         await self.api.patch(CONTENT, name, "", {"metadata": {"annotations": {BEING_CREATED: value}}})
 
-    async def _record(self, name: str, made: csi.Snapshot) -> None:
-        status = {"snapshotHandle": made.snapshot_id, "readyToUse": made.ready_to_use, "error": None}
-        status |= {"restoreSize": made.size_bytes, "creationTime": made.creation_time.ToNanoseconds()}
+    async def _record(self, name: str, snapshot: csi.Snapshot) -> None:
+        status = {"snapshotHandle": snapshot.snapshot_id, "readyToUse": snapshot.ready_to_use, "error": None}
+        status |= {"restoreSize": snapshot.size_bytes, "creationTime": snapshot.creation_time.ToNanoseconds()}
         await self.api.patch(CONTENT, name, "", {"status": status}, status=True)
 
 
 def _secret_of(content: Json) -> Json:
-    """Never that of the class."""
+    """Return the Secret that the content's annotations name. There is no fallback to the Secret of its class."""
     return objects.secret_in(content["metadata"].get("annotations"), objects.SECRET_OF_CONTENT)
 
 
@@ -91,5 +95,8 @@ def _is_due(content: Json) -> bool:
 
 
 def _watched(content: Json) -> object:
-    """Without what a failed attempt changes, or the next one would follow at once."""
+    """Return the fields whose change triggers a new attempt.
+
+    They exclude what a failed attempt changes. Otherwise each failure would be retried without a delay.
+    """
     return _is_released(content), _secret_of(content), bool(at(content, "status", "readyToUse"))

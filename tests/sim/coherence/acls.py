@@ -56,7 +56,7 @@ class Acls:
     async def _work_in(self, directory: str) -> None:
         cluster, rng = self._cluster, self._rng
         author = rng.choice(cluster.mounts)
-        reader = cluster.other_mount(author, rng)  # it mostly stays the same, so that it has cached the old ACL
+        reader = cluster.other_mount(author, rng)  # rarely changes, so that it has the old ACL cached
         await author.call(_prepare, directory)
         await author.sync()
         for number in range(_CHANGES):
@@ -75,7 +75,7 @@ class Acls:
                 else:
                     await _check_access(reader, path, acl)
             except Violation:
-                # Unsynced changes are lost if a leaseholder dies, and late if it is silent until its lease ends.
+                # Unsynced changes are lost if a leaseholder dies, and arrive late if it is unreachable until its lease expires.
                 if is_synced or not (author.host.is_dead or self._world.now - called_s > SILENT_S):
                     raise
                 return
@@ -110,7 +110,7 @@ def _require(law: str, reader: Mount, path: str, actual: str, expected: str) -> 
 async def _prepare(volume: AsyncVolume, directory: str) -> None:
     await volume.mkdir(directory)
     await volume.write_bytes(f"{directory}/file", b"secret")
-    for path in (directory, f"{directory}/file"):  # only then does a mount cache that there is no ACL
+    for path in (directory, f"{directory}/file"):  # a mount caches the absence of an ACL only if there are other xattrs
         await volume.setxattr(path, "user.other", b"")
 
 

@@ -1,4 +1,7 @@
-"""Lasting faults of a leader, and of a client's way to it. Run one: python -m tests.sim.coherence.bad_days SCENARIO ARGUMENT"""
+"""Persistent faults of a leader, and of the network path from a client to it.
+
+To run a scenario: python -m tests.sim.coherence.bad_days SCENARIO ARGUMENT
+"""
 
 from __future__ import annotations
 
@@ -27,12 +30,12 @@ from tests.sim.coherence.hosts import Host, pause
 from tests.sim.coherence.mounts import Mount
 from tests.sim.world import World
 
-While = Callable[[], bool]
+Condition = Callable[[], bool]
 
-# --- sicknesses of a node, which last while `is_sick()` ---
+# --- faults of a node, which last while `is_sick()` ---
 
 
-def slow_log(node: Node, is_sick: While, seconds: float = 0.4) -> None:
+def slow_log(node: Node, is_sick: Condition, seconds: float = 0.4) -> None:
     syncer, run = node.raft._syncer, node.raft._syncer.run
 
     def run_slowly(sync, size, synced, *, idle) -> None:
@@ -45,11 +48,11 @@ def slow_log(node: Node, is_sick: While, seconds: float = 0.4) -> None:
     syncer.run = run_slowly
 
 
-def hung_log(node: Node, is_sick: While) -> None:
+def hung_log(node: Node, is_sick: Condition) -> None:
     slow_log(node, is_sick, 1000)
 
 
-def hung_checkpoints(node: Node, is_sick: While) -> None:
+def hung_checkpoints(node: Node, is_sick: Condition) -> None:
     checkpoint = node.server._checkpointer._checkpoint
 
     async def hang() -> None:
@@ -59,7 +62,7 @@ def hung_checkpoints(node: Node, is_sick: While) -> None:
     node.server._checkpointer._checkpoint = hang
 
 
-def slow_reads(node: Node, is_sick: While, seconds: float = 0.5) -> None:
+def slow_reads(node: Node, is_sick: Condition, seconds: float = 0.5) -> None:
     apply, cached = node.server._applier.apply, set()
 
     def apply_slowly(index, *rest):
@@ -71,16 +74,16 @@ def slow_reads(node: Node, is_sick: While, seconds: float = 0.5) -> None:
     node.server._applier.apply = apply_slowly
 
 
-def hung_reads(node: Node, is_sick: While) -> None:
+def hung_reads(node: Node, is_sick: Condition) -> None:
     slow_reads(node, is_sick, 1000)
 
 
-def full_disk(node: Node, is_sick: While) -> None:
+def full_disk(node: Node, is_sick: Condition) -> None:
     room_bytes = space.room_bytes
     space.room_bytes = lambda resources: 0 if resources is node.server.resources and is_sick() else room_bytes(resources)
 
 
-def starved(node: Node, is_sick: While) -> None:
+def starved(node: Node, is_sick: Condition) -> None:
     def alternate(freezes: bool) -> None:
         node.host.freeze(freezes and is_sick())
         node.host.world.after(0.3 if freezes else 0.02, lambda: alternate(not freezes))
@@ -88,22 +91,22 @@ def starved(node: Node, is_sick: While) -> None:
     alternate(True)
 
 
-def busy(node: Node, is_sick: While) -> None:
-    """Like `starved`, but the time goes into its own work."""
+def busy(node: Node, is_sick: Condition) -> None:
+    """Stall the node like `starved`, but count the lost time as its own CPU time."""
     starved(node, is_sick)
     process_time = time.process_time
     time.process_time = lambda: time.monotonic() if asyncio._get_running_loop() is node.host else process_time()
 
 
-def slow_links(node: Node, is_sick: While) -> None:
+def slow_links(node: Node, is_sick: Condition) -> None:
     node.host.network.delays_s |= {(node.name, other): 0.5 for other in ("n1", "n2", "n3")}
 
 
-def deaf(node: Node, is_sick: While) -> None:
+def deaf(node: Node, is_sick: Condition) -> None:
     node.host.network.cuts |= {(other, node.name) for other in ("n1", "n2", "n3")}
 
 
-def mute(node: Node, is_sick: While) -> None:
+def mute(node: Node, is_sick: Condition) -> None:
     node.host.network.cuts |= {(node.name, other) for other in ("n1", "n2", "n3")}
 
 
@@ -115,7 +118,7 @@ class Day:
 
     def __init__(self, world: World, home: Path) -> None:
         self.world, self.cluster = world, Cluster(world, home, nodes=3, mounts=0)
-        self.nodes, self.made = self.cluster.nodes, 0
+        self.nodes, self.mkdir_count = self.cluster.nodes, 0
         self.mount = self._mount("client", "auto")
         self.cluster.programs.create_task(self._work())
         self._wait(2)
@@ -128,11 +131,11 @@ class Day:
             with contextlib.suppress(OSError):  # a full disk
                 await self.mount.call(AsyncVolume.mkdir, f"/{number}")
                 await self.mount.call(AsyncVolume.run, lambda client: client.files.syncfs())
-                self.made += 1
+                self.mkdir_count += 1
             await pause(0.2)
 
     def _wait(self, seconds: float) -> int:
-        """Let time pass, and return the number of elections in it."""
+        """Let `seconds` pass, and return the number of elections during that time."""
         term = max(node.raft._node.term for node in self.nodes)
         self.world.run_until(self.world.now + seconds)
         return max(node.raft._node.term for node in self.nodes) - term
@@ -142,53 +145,53 @@ class Day:
         return max((node for node in self.nodes if node.leads), key=lambda node: node.raft.status().term)
 
     def _require_service(self) -> None:
-        made = self.made
+        count_before = self.mkdir_count
         self._wait(3)
-        assert self.made - made >= 10, self.made - made
+        assert self.mkdir_count - count_before >= 10, self.mkdir_count - count_before
         assert self.mount.expiries == 0
 
-    def sick_leader(self, sickness: str) -> None:
-        globals()[sickness](self.nodes[0], lambda: True)
+    def sick_leader(self, fault: str) -> None:
+        globals()[fault](self.nodes[0], lambda: True)
         assert (elections := self._wait(30)) == 1, elections
         assert [member.name for member in self._members() if member.unfit] == ["n1"]
         self.cluster.complete(self.nodes[0].host.create_task(self._require_refusal()), "an admin call")
         self._require_service()
 
     async def _require_refusal(self) -> None:
-        """Require that n1 sends commands elsewhere, even if its fault keeps it from noticing its successor."""
+        """Require that n1 refuses admin calls for the leader, even if its fault keeps it from noticing its successor."""
         with contextlib.suppress(AdminError):
             self.nodes[0].server.admin._leader_state()
             raise AssertionError("n1 still takes the leader's calls")
 
     def _members(self):
-        async def ask():  # on the node's host, for its clock
+        async def ask():  # runs on the node's host, to use its clock
             return self._leader.server.admin.members().members
 
         return self.cluster.complete(self._leader.host.create_task(ask()), "asking for the members")
 
-    def all_sick(self, sickness: str) -> None:
+    def all_sick(self, fault: str) -> None:
         for node in self.nodes:
-            globals()[sickness](node, lambda: True)
+            globals()[fault](node, lambda: True)
         assert (elections := self._wait(60)) == 0, elections
 
-    def leader_stays(self, sicknesses: str) -> None:
-        """`sicknesses`: of n1, n2 and so on."""
-        for node, sickness in zip(self.nodes, sicknesses.split(","), strict=False):
-            globals()[sickness](node, lambda: True)
+    def leader_stays(self, faults: str) -> None:
+        """Require that no election happens. `faults` is a comma-separated list with the faults of n1, n2 and so on."""
+        for node, fault in zip(self.nodes, faults.split(","), strict=False):
+            globals()[fault](node, lambda: True)
         assert (elections := self._wait(40)) == 0, elections
 
-    def short_spells(self, sickness: str) -> None:
-        globals()[sickness](self.nodes[0], lambda: self.world.now % 20 < 6)
+    def short_spells(self, fault: str) -> None:
+        globals()[fault](self.nodes[0], lambda: self.world.now % 20 < 6)
         assert (elections := self._wait(60)) == 0, elections
 
-    def whoever_leads(self, sickness: str) -> None:
+    def whoever_leads(self, fault: str) -> None:
         for node in self.nodes:
-            globals()[sickness](node, lambda node=node: node.leads)
+            globals()[fault](node, lambda node=node: node.leads)
         assert (elections := self._wait(150)) <= 5, elections
         assert (elections := self._wait(200)) == 0, elections
 
-    def not_elected_again(self, sickness: str) -> None:
-        self.sick_leader(sickness)
+    def not_elected_again(self, fault: str) -> None:
+        self.sick_leader(fault)
         for _ in range(6):
             (leader := self._leader).kill()
             self._wait(6)
@@ -196,22 +199,22 @@ class Day:
             leader.start()
             self._wait(16)
 
-    def repaired(self, sickness: str) -> None:
+    def repaired(self, fault: str) -> None:
         until_s = self.world.now + 35
-        globals()[sickness](self.nodes[0], lambda: self.world.now < until_s)
+        globals()[fault](self.nodes[0], lambda: self.world.now < until_s)
         assert self._wait(35) == 1
         self.cluster.complete(self._leader.host.create_task(self._leader.raft.transfer("n1")), "a transfer")
         assert self._wait(20) == 0
 
-    def client_cut_off(self, how: str) -> None:
+    def client_cut_off(self, fault: str) -> None:
         """One mount loses the leader in the middle of its session, and one has never reached it."""
         network, mounts = self.cluster.network, [self.mount, self._mount("late", "leader")]
         for host in [mount.host for mount in mounts]:
-            if how == "refused":
+            if fault == "refused":
                 host.create_connection = _refusing(host.create_connection)
                 host.reset_connections()
             else:
-                network.cuts.add((host.address, "n1") if how == "requests" else ("n1", host.address))
+                network.cuts.add((host.address, "n1") if fault == "requests" else ("n1", host.address))
         assert self._wait(20) == 0
         self._require_service()
         self.cluster.run(mounts[1].call(AsyncVolume.mkdir, "/late"), "a change")
@@ -223,8 +226,11 @@ class Day:
         self._wait(5)
         self._require_service()
 
-    def leader_dies(self, how: str) -> None:
-        self.nodes[0].kill() if how == "killed" else self.nodes[0].host.freeze(True)
+    def leader_dies(self, fault: str) -> None:
+        if fault == "killed":
+            self.nodes[0].kill()
+        else:
+            self.nodes[0].host.freeze(True)
         self._wait(10)
         self._require_service()
         assert not self.mount.is_proxied
@@ -244,4 +250,4 @@ if __name__ == "__main__":
     replace_surroundings(simulated := World(1))
     with tempfile.TemporaryDirectory(prefix="keelfs-sim-") as directory:
         getattr(Day(simulated, Path(directory)), sys.argv[1])(sys.argv[2])
-    os._exit(0)  # the simulated processes have no orderly end
+    os._exit(0)  # the simulated processes have no clean shutdown

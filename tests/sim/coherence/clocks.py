@@ -1,4 +1,7 @@
-"""Makes `time` read the clocks of the host that is running. Call `install` before KeelFS is imported: it keeps references."""
+"""Makes `time` read the clocks of the simulated host that is currently running.
+
+Call `install` before importing KeelFS, which keeps references to the clock functions.
+"""
 
 from __future__ import annotations
 

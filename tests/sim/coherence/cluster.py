@@ -1,4 +1,4 @@
-"""Production servers and clients on simulated hosts, and all that is replaced in them for that."""
+"""Production servers and clients on simulated hosts, and the patches that make them run there."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class _Ports:
 
 
 def replace_surroundings(world: World) -> None:
-    """Of this whole process, for good: threads, ports, users, chance, and the order of sets."""
+    """Permanently patch this process to make threads, ports, user IDs, randomness and the order of sets deterministic."""
 
     def in_thread(_, call, *arguments):
         return asyncio.get_running_loop().run_in_executor(None, call, *arguments)
@@ -80,7 +80,7 @@ def replace_surroundings(world: World) -> None:
     rng, seed = world.rng("system"), random.Random.seed
     os.urandom = random._urandom = rng.randbytes
     os.getpid = lambda: 1  # clients send it
-    random.Random.seed = lambda self, given=None: seed(self, rng.random() if given is None else given)
+    random.Random.seed = lambda self, value=None: seed(self, rng.random() if value is None else value)
     CHANCE.seed(world.seed)
     for name, module in list(sys.modules.items()):
         for kind in vars(module).values() if name.startswith("keelfs.") else ():
@@ -119,14 +119,14 @@ class Node:
         self.server = None
 
     async def _serve(self) -> None:
-        me = self.member
+        member = self.member
         config = ServerConfig(
             Path(self.directory),
-            me.client,
-            me.admin,
+            member.client,
+            member.admin,
             True,
-            me.name,
-            peer_listen=me.peer,
+            member.name,
+            peer_listen=member.peer,
             statistics=False,
             changelog_bytes=0,
             session_ttl_s=SESSION_TTL_S,
@@ -145,12 +145,12 @@ class Node:
 
 
 class Cluster:
-    """Nodes with a volume, and mounts that prefer them in turn. Programs run on a host that no fault touches."""
+    """Nodes with one volume, and mounts that are spread over them round-robin. Workloads run on a host without faults."""
 
     def __init__(self, world: World, home: Path, nodes: int, mounts: int) -> None:
         self.world, self.network = world, Network(world)
         self.programs = Host(self.network, "programs")
-        self.is_working = True  # programs end when it is cleared
+        self.is_working = True  # the workloads stop when this becomes False
         self.last_writer: Mount | None = None  # it probably has unsent changes
         self.settled_s = 0.0  # from then on, all live mounts are connected and all dead ones have expired
         self.counts = Counter[str]()  # for the report
@@ -217,16 +217,16 @@ class Cluster:
             await pause(1)
             await first.raft.change(partial(membership.promote, name=node.name))
         request = admin_pb2.CreateVolumeRequest(name="vol", settings_json=json.dumps({"store": store}), mode=0o777)
-        made = await first.server.admin.CreateVolume(request, SimpleNamespace(identity=""))
-        owner = ownership.Owner(first.server.cluster_id, json.loads(made.settings_json)["uuid"])
+        volume = await first.server.admin.CreateVolume(request, SimpleNamespace(identity=""))
+        owner = ownership.Owner(first.server.cluster_id, json.loads(volume.settings_json)["uuid"])
         ownership.write(open_store(store), "vol", owner)
 
-    def run(self, program: Coroutine, what: str):
-        """Run the world until a new program has ended."""
-        return self.complete(self.programs.create_task(program), what)
+    def run(self, program: Coroutine, description: str):
+        """Start `program`, run the simulation until it has finished, and return its result."""
+        return self.complete(self.programs.create_task(program), description)
 
-    def complete(self, task: asyncio.Future, what: str, limit_s: float = 60.0):
-        """Run the world until the task has its result."""
+    def complete(self, task: asyncio.Future, description: str, limit_s: float = 60.0):
+        """Run the simulation until `task` is done, and return its result. Raise Violation after `limit_s`."""
         if not self.world.run_while(lambda: not task.done(), limit_s):
-            raise Violation(f"{what} has not ended within {limit_s:g} s")
+            raise Violation(f"{description} has not ended within {limit_s:g} s")
         return task.result()

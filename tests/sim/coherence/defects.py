@@ -1,4 +1,4 @@
-"""Planted defects, at least one for each check of this simulation. Those of jepsen can be planted too."""
+"""Planted defects, at least one for each check of this simulation. The defects in jepsen/ can be planted too."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.sim.coherence.cluster import SESSION_TTL_S
 
 
 def keeps_permissions() -> None:
-    """A client remembers what an ACL has allowed by the caller alone, and not by the file's attributes."""
+    """A client's cache of ACL decisions is keyed by the caller alone, and ignores the file's attributes."""
 
     class Permitted(set):
         def get(self, key):
@@ -81,12 +81,12 @@ def syncs_nothing() -> None:
 
 
 def closes_dormant_sessions() -> None:
-    """An expired session is closed for good, so its mount cannot deliver its late changes."""
+    """An expired session is closed permanently, so its mount cannot deliver its late changes."""
     patch(DormantSessions, surplus=lambda dormant, now: next(iter(dormant), 0))
 
 
 def gives_up_waiting() -> None:
-    """A call fails when it has waited for as long as a session lasts."""
+    """A call times out after waiting for a session's time to live."""
     patch(meta_client, Timeouts=partial(meta_client.Timeouts, read_s=SESSION_TTL_S, change_s=SESSION_TTL_S))
 
 
@@ -101,7 +101,7 @@ def leaks_acls() -> None:
 
 
 def diverges() -> None:
-    """One node stores other access times, and the digests of the states cover nothing."""
+    """One node stores different access times, and the chain digest is disabled."""
     original = codec.encode_inode
 
     def encode(inode):

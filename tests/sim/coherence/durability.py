@@ -16,7 +16,7 @@ _CHANGES = 30  # in one directory
 
 
 class Durability:
-    """Writes in bursts, into directories that nobody looks at before the end, so that they stay leased."""
+    """Writes in bursts into directories that no other mount reads until the end of the run, so that they stay leased."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._rng = cluster, cluster.world.rng("durability")
@@ -37,7 +37,8 @@ class Durability:
         while program.count < _CHANGES and self._cluster.is_working:
             for _ in range(rng.randint(1, 5)):
                 op, value = program.next() if program.tree else ("mkdir", [""])
-                program.count, program.tree = program.count + 1, trees.after(program.tree, op, value)[-1]
+                program.count += 1
+                program.tree = trees.after(program.tree, op, value)[-1]
                 await self._change(directory, op, value)
             if rng.random() < 0.5:
                 await self._change(directory, trees.SYNC, [""])

@@ -1,4 +1,7 @@
-"""Faults of a cluster with mounts. Each gets the node to hit, the leader half of the time, and says what it did."""
+"""Faults of a cluster with mounts.
+
+Each function takes a target node, which is the leader half of the time, and returns a description of what it did.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,15 @@ from tests.sim.coherence.cluster import Cluster, Node
 from tests.sim.coherence.mounts import Mount
 
 
-def _everybody(cluster: Cluster) -> list[str]:
+def _all_addresses(cluster: Cluster) -> list[str]:
     return [node.name for node in cluster.nodes] + [host.address for host in cluster.hosts]
 
 
 def _cut(cluster: Cluster, name: str, others: list[str], rng: Random) -> str:
-    way = rng.choice(("|", "|", "|>", "<|"))
-    cluster.network.cuts |= {(name, other) for other in others if way != "<|"}
-    cluster.network.cuts |= {(other, name) for other in others if way != "|>"}
-    return f"{name} {way} {' '.join(others)}"
+    direction = rng.choice(("|", "|", "|>", "<|"))
+    cluster.network.cuts |= {(name, other) for other in others if direction != "<|"}
+    cluster.network.cuts |= {(other, name) for other in others if direction != "|>"}
+    return f"{name} {direction} {' '.join(others)}"
 
 
 def kill(cluster: Cluster, node: Node, rng: Random) -> str:
@@ -30,9 +33,9 @@ def kill(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def lose_power(cluster: Cluster, node: Node, rng: Random) -> str:
     nodes = rng.sample(cluster.nodes, rng.randint(1, len(cluster.nodes)))
-    for one in nodes:
-        one.kill(power_loss=rng)
-    return " ".join(one.name for one in nodes)
+    for victim in nodes:
+        victim.kill(power_loss=rng)
+    return " ".join(victim.name for victim in nodes)
 
 
 def freeze(cluster: Cluster, node: Node, rng: Random) -> str:
@@ -42,18 +45,18 @@ def freeze(cluster: Cluster, node: Node, rng: Random) -> str:
 
 
 def cut_node(cluster: Cluster, node: Node, rng: Random) -> str:
-    """From some or all other nodes. Mounts still reach it."""
-    others = [one.name for one in cluster.nodes if one is not node]
+    """Cut the node off from one or all of the other nodes. Mounts still reach it."""
+    others = [other.name for other in cluster.nodes if other is not node]
     return _cut(cluster, node.name, rng.sample(others, rng.choice((1, len(others)))), rng)
 
 
 def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
-    names = rng.choice(([node.name], [one.name for one in cluster.nodes]))
+    names = rng.choice(([node.name], [member.name for member in cluster.nodes]))
     return _cut(cluster, rng.choice(cluster.hosts).address, names, rng)
 
 
 def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
-    """Cut a mount off for longer than a lease, but not for a session's time to live. The node may die meanwhile."""
+    """Cut a mount off for longer than a lease period, but less than a session's time to live. `node` may be killed too."""
     address, network = rng.choice(cluster.mounts).host.address, cluster.network
     cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
     network.cuts |= cuts
@@ -72,17 +75,20 @@ def reset_connections(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def delay(cluster: Cluster, node: Node, rng: Random) -> str:
     longest_s = rng.choice((0.01, 0.05, 0.3))
-    pairs = [pair for pair in itertools.permutations(_everybody(cluster), 2) if rng.random() < 0.5]
+    pairs = [pair for pair in itertools.permutations(_all_addresses(cluster), 2) if rng.random() < 0.5]
     cluster.network.delays_s |= dict.fromkeys(pairs, longest_s)
     return f"up to {longest_s} s"
 
 
 def drift_clocks(cluster: Cluster, node: Node, rng: Random) -> str:
-    """No node's clock is more than CLOCK_RATE_MAX times as fast as another node's, or a mount's. The leases assume that."""
+    """Change the nodes' clock rates, within the limit that leases assume.
+
+    No node's clock runs more than CLOCK_RATE_MAX times as fast as that of another node or a mount.
+    """
     slowest = rng.choice((0.5, 0.8, 1.0, 1.0))
     rates = [slowest * rng.choice((1.0, CLOCK_RATE_MAX)) for _ in cluster.nodes]
-    for one, rate in zip(cluster.nodes, rates, strict=True):
-        one.host.set_rate(rate)
+    for member, rate in zip(cluster.nodes, rates, strict=True):
+        member.host.set_rate(rate)
     return str(rates)
 
 
@@ -130,14 +136,14 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
     return ", ".join(actions)
 
 
-#: These last longer than a session, and so do the faults that begin with them.
+#: These faults last longer than a session's time to live, as does any fault that starts together with them.
 OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
 FAULTS += (kill_mount, outlast_lease, *OUTAGES)
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 
-def mend(cluster: Cluster) -> None:
+def heal(cluster: Cluster) -> None:
     cluster.network.cuts.clear()
     cluster.network.delays_s.clear()
     for node in cluster.nodes:

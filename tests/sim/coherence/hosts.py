@@ -17,12 +17,12 @@ _THREAD_S = 0.001
 _RESEND_S = 0.2
 
 
-def stable_hash(one: object) -> int:
-    """In place of the address, so that sets have the same order in every run."""
-    return _hashed.setdefault(id(one), (len(_hashed), one))[0]
+def stable_hash(obj: object) -> int:
+    """Return a hash that does not depend on the object's address, so that sets have the same order in every run."""
+    return _hashed.setdefault(id(obj), (len(_hashed), obj))[0]
 
 
-_hashed: dict[int, tuple[int, object]] = {}  # keeps the object, or another one could get its id
+_hashed: dict[int, tuple[int, object]] = {}  # keeps each object alive, so that its id is not reused
 
 
 async def pause(seconds: float) -> None:
@@ -39,7 +39,10 @@ class _Future(asyncio.Future):
 
 
 class Network:
-    """`cuts` and `delays_s` are by (from, to). What cannot pass a cut arrives when that is mended, as with TCP."""
+    """The network between hosts. As with TCP, data that is blocked by a cut arrives once the cut is healed.
+
+    `cuts` and `delays_s` are keyed by (source, target).
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -59,13 +62,13 @@ class Network:
 
 
 class Host(asyncio.BaseEventLoop):
-    """One process, with its own clock. Calls for threads run on the loop, a moment later."""
+    """One process, with its own clock. Work for a thread pool runs on the loop instead, after a short delay."""
 
     def __init__(self, network: Network, address: str) -> None:
         super().__init__()
         self.network, self.world, self.address = network, network.world, address
         self.is_dead = self.is_frozen = False
-        self.ports: dict[int, Callable[[End], object]] = {}  # what accepts connections
+        self.ports: dict[int, Callable[[End], object]] = {}  # the accept callback of each listening port
         self.ends: list[End] = []
         self._due: deque[asyncio.Handle] = deque()
         self._has_turn = False
@@ -190,7 +193,7 @@ class End(asyncio.Transport):
         self.peer = peer
         self._host, self._remote = host, remote
         self._protocol: Any = None
-        self._sent: deque[bytes] = deque()  # on their way; b"" is the end
+        self._sent: deque[bytes] = deque()  # data in flight; b"" means EOF
         self._received: deque[bytes] = deque()
         self._is_paused = self._is_closed = False
         host.ends.append(self)
@@ -201,7 +204,7 @@ class End(asyncio.Transport):
         self._host.call_soon(partial(protocol.connection_lost, None) if self._is_closed else self._read)
 
     def finish(self, error: Exception | None = None) -> None:
-        """With an error, what is on its way is lost."""
+        """Close this end. With an `error`, the data in flight is lost."""
         if self._is_closed:
             return
         if error is not None:

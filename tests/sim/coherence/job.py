@@ -1,6 +1,7 @@
 """The ranks of a job, which share one directory and also talk to each other directly.
 
-Whatever one mount has shown, no other mount may deny afterwards, even while the change has not returned (invariant L12).
+Once one mount has shown a change, no other mount may show the older state, even if the change has not returned yet (invariant
+L12).
 """
 
 from __future__ import annotations
@@ -52,12 +53,12 @@ async def _step_by_size(volume: AsyncVolume, directory: str, rank: int) -> int:
 
 
 async def _size_by_inode(volume: AsyncVolume, ino: int) -> int:
-    """Ask as the kernel does, without a lookup that would refresh the attributes."""
+    """Return the size by inode number, as the kernel would get it. A lookup by name would refresh the attributes."""
     return size_of(await volume.run(lambda client: result_of(client.files.attributes.getattr(ino, None))))
 
 
 async def _end_watches(volume: AsyncVolume, directory: str) -> None:
-    """Use up the credit of the other mounts' directory watches, so that those end."""
+    """Use up the credit of the other mounts' directory watches, so that the watches end."""
     for number in range(2 * FIRST_CREDIT):
         await volume.mkdir(f"{directory}/part{number}")
 
@@ -104,11 +105,11 @@ class Job:
 
     async def _poll(self, author: Mount, directory: str, rank: int, shown: dict[str, int]) -> None:
         read = self._rng.choice((_step_by_listing, _step_by_lookups, _step_by_size))
-        what = "log" if read is _step_by_size else "marker"
+        file_kind = "log" if read is _step_by_size else "marker"
         for _ in range(6):
             await pause(self._rng.choice((0, 0.002, 0.02)))
-            # Not the author: a leaseholder that is cut off shows changes which it cannot write back yet.
-            mount, oldest_allowed = self._cluster.other_mount(author, self._rng), shown[what]
+            # Do not read through the author: a leaseholder that is cut off shows changes that it cannot write back yet.
+            mount, oldest_allowed = self._cluster.other_mount(author, self._rng), shown[file_kind]
             if mount is author or (step := await mount.call(read, directory, rank)) is None:
                 continue
             if step < oldest_allowed:
@@ -116,4 +117,4 @@ class Job:
                     f"no mount goes behind another: client {mount.number} shows step {step} of rank {rank} in {directory} "
                     f"({read.__name__}), after step {oldest_allowed} was shown"
                 )
-            shown[what] = max(shown[what], step)
+            shown[file_kind] = max(shown[file_kind], step)

@@ -1,4 +1,4 @@
-"""Two mounts take the same locks by name. Both may succeed only if the leaseholder has lost its session."""
+"""Two mounts compete for lock files. Both may get the same lock only if the leaseholder has lost its session."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def _take(volume: AsyncVolume, directory: str, kind: str, owner: str) -> b
 
 
 class LockNames:
-    """Each mount keeps a fresh lease, so that any fault finds one."""
+    """Every mount keeps creating lock directories, so that it holds a fresh lease whenever a fault occurs."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._numbers = cluster, itertools.count()

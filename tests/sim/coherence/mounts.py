@@ -31,7 +31,7 @@ class Mount:
         self.attaching = host.create_task(self._attach())
         self.may_conflict = False  # it has changed files that another mount has changed too
         self.has_rival = False  # another mount is trying to take its lock
-        self.expiries = 0  # of its session
+        self.expiries = 0  # how often its session has expired
         self._calls: dict[asyncio.Task, asyncio.Future] = {}
 
     @property
@@ -60,9 +60,9 @@ class Mount:
         if self.host.is_dead:
             raise Killed
         task = self.host.create_task(run())
-        self._calls[task] = ended = asyncio.get_running_loop().create_future()
+        self._calls[task] = completion = asyncio.get_running_loop().create_future()
         task.add_done_callback(lambda _: self._calls.pop(task).set_result(None))
-        await ended
+        await completion
         return task.result()
 
     async def sync(self) -> None:
@@ -78,5 +78,5 @@ class Mount:
 
     def kill(self) -> None:
         self.host.kill()
-        for ended in self._calls.values():
-            ended.set_exception(Killed())
+        for completion in self._calls.values():
+            completion.set_exception(Killed())

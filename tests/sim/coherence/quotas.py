@@ -27,7 +27,7 @@ _PROGRAMS = 2
 
 
 class Bounds(NamedTuple):
-    """The usage from a moment on. It is a range, because a call that has not returned may or may not have taken effect."""
+    """The possible usage from `since_s` on. It is a range, because a call in progress may or may not have taken effect."""
 
     since_s: float
     least_bytes: int
@@ -41,11 +41,13 @@ def _charged(size: int) -> int:
 
 
 class Quotas:
-    """So small a quota allows no exclusive leases, so each change has reached the servers when it returns."""
+    """The quota workload. Its quota is too small for exclusive leases, so each change has reached the servers when
+    it returns.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._world, self._rng = cluster, cluster.world, cluster.world.rng("quotas")
-        self._sizes: dict[str, tuple[int, int]] = {}  # by path: the least and the most; 0 stands for a missing file
+        self._sizes: dict[str, tuple[int, int]] = {}  # by path: the minimum and maximum size; 0 means a missing file
         self._bounds = [Bounds(-math.inf, 0, 0, 0, 0)]
         self._new_paths = (f"{_DIRECTORY}/{number}" for number in itertools.count())
         self._idle_files: list[str] = []
@@ -67,7 +69,7 @@ class Quotas:
         mount, path = self._rng.choice(self._cluster.mounts), next(self._new_paths)
         while self._idle_files:
             await self._remove(mount, self._idle_files.pop())
-        self._note(path, 0, _UNIT)
+        self._record_size(path, 0, _UNIT)
         with _suppress_refusal():
             file = await mount.call(AsyncVolume.open, path, "xb")
             await mount.call(lambda _: file.write(bytes(_UNIT)))
@@ -100,11 +102,12 @@ class Quotas:
             await self._check_usage(self._cluster.other_mount(mount, rng))
 
     async def _append(self, mount: Mount, path: str, length: int) -> None:
-        (size, _), called_s = self._sizes.get(path, (0, 0)), self._world.now
-        self._note(path, size, size + length)
+        size, _ = self._sizes.get(path, (0, 0))
+        called_s = self._world.now
+        self._record_size(path, size, size + length)
         with _suppress_refusal():
             await mount.call(_append, path, length)
-            self._note(path, size + length, size + length)
+            self._record_size(path, size + length, size + length)
             self._idle_files.append(path)
             return
         self._cluster.counts["quota refusals"] += 1
@@ -116,13 +119,13 @@ class Quotas:
 
     async def _remove(self, mount: Mount, path: str) -> None:
         least, most = self._sizes.get(path, (0, 0))
-        self._note(path, 0, most)
+        self._record_size(path, 0, most)
         try:
             await mount.call(AsyncVolume.remove, path)
         except FileNotFoundError:
             if least:
                 raise
-        self._note(path, 0, 0)
+        self._record_size(path, 0, 0)
 
     async def _check_usage(self, mount: Mount) -> None:
         called_s = self._world.now
@@ -136,7 +139,7 @@ class Quotas:
         ):
             raise Violation(f"usage is exact: client {mount.number} sees {usage}, outside of {bounds}")
 
-    def _note(self, path: str, least: int, most: int) -> None:
+    def _record_size(self, path: str, least: int, most: int) -> None:
         """Record which sizes a file may have from now on."""
         self._world.trace(f"{path} has {least} to {most} bytes")
         self._sizes[path] = least, most

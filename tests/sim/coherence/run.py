@@ -1,4 +1,4 @@
-"""One run: mounts on all nodes, programs, faults, and the verdict. It needs a process of its own (clocks.py)."""
+"""One run of the simulation: workloads, faults and the final checks. It needs its own process (see clocks.py)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Plan(NamedTuple):
 
 
 class _Trace(logging.Handler):
-    """Shows the logs of nodes and mounts. They name temporary paths, so they are no part of the trace's hash."""
+    """Adds the logs of nodes and mounts to the trace. They contain temporary paths, so they are left out of its hash."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ class _Trace(logging.Handler):
 
 
 def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
-    """Whether it passed, and the report."""
+    """Run one seed, and return whether it passed and its report."""
     world = World(seed, verbose)
     logging.root.handlers = [_Trace(world) if verbose else logging.NullHandler()]
     logging.root.setLevel(logging.INFO)
@@ -67,11 +67,11 @@ def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
     with tempfile.TemporaryDirectory(prefix="keelfs-sim-", dir=parent) as home:
         os.environ["XDG_STATE_HOME"] = home  # for files that are set aside
         try:
-            passed, told = True, _run(world, Path(home), plan)
+            passed, summary = True, _run(world, Path(home), plan)
         except Exception as error:
             is_plain = isinstance(error, Violation) and error.__cause__ is None
-            passed, told = False, f"FAILED at {world.now:.3f} s: {error if is_plain else traceback.format_exc()}"
-    return passed, "\n".join([*world.lines, f"seed {seed}: {told}"])
+            passed, summary = False, f"FAILED at {world.now:.3f} s: {error if is_plain else traceback.format_exc()}"
+    return passed, "\n".join([*world.lines, f"seed {seed}: {summary}"])
 
 
 def _run(world: World, home: Path, plan: Plan) -> str:
@@ -99,7 +99,7 @@ def _run(world: World, home: Path, plan: Plan) -> str:
     cluster.check_replicas()
     if not cluster.counts["through proxies"]:
         raise Violation("no proxy has served a mount, so the run proves nothing")
-    counts = ", ".join(f"{count} {what}" for what, count in sorted(cluster.counts.items()))
+    counts = ", ".join(f"{count} {event}" for event, count in sorted(cluster.counts.items()))
     return f"{counts}; {world.now:.0f} s, trace {world.trace_hash}"
 
 
@@ -108,14 +108,14 @@ def _inject_faults(cluster: Cluster, plan: Plan, rng: Random) -> None:
     ends_s = world.now + plan.seconds
     world.run_until(world.now + 2)
     for name in plan.first_faults:
-        _break_and_mend(cluster, [faults.BY_NAME[name]], rng)
+        _inject_and_heal(cluster, [faults.BY_NAME[name]], rng)
         world.run_until(world.now + 2)
     while world.now + 1 < ends_s:
-        _break_and_mend(cluster, rng.sample(faults.FAULTS, rng.randint(1, 3)), rng)
+        _inject_and_heal(cluster, rng.sample(faults.FAULTS, rng.randint(1, 3)), rng)
         world.run_until(world.now + rng.uniform(0.5, 8))
 
 
-def _break_and_mend(cluster: Cluster, chosen_faults: list, rng: Random) -> None:
+def _inject_and_heal(cluster: Cluster, chosen_faults: list, rng: Random) -> None:
     world = cluster.world
     cluster.settled_s = math.inf
     for fault in chosen_faults:
@@ -126,4 +126,4 @@ def _break_and_mend(cluster: Cluster, chosen_faults: list, rng: Random) -> None:
     is_outage = any(fault in faults.OUTAGES for fault in chosen_faults)
     world.run_until(world.now + rng.uniform(0.1, 7) + (SESSION_TTL_S + 2 if is_outage else 0))
     world.trace("fault: all mended")
-    faults.mend(cluster)
+    faults.heal(cluster)

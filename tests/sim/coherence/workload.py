@@ -20,16 +20,16 @@ from tests.sim.coherence.hosts import pause
 from tests.sim.coherence.mounts import Killed, Mount
 from tests.sim.world import Violation
 
-REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges these
+REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # errors that the checker validates
 _MARK = "user.mark"
-_LONGEST = 30  # changes in one place
-_LOOKS = (0.05, 0.3, 0.9)  # after so many of the changes; a new directory stays leased until somebody looks
+_CHANGES_MAX = 30  # changes in one place
+_READ_PROBABILITIES = (0.05, 0.3, 0.9)  # per change; a new directory stays leased until another mount reads it
 _PROGRAMS = 6
 _PAUSE_S = 0.2
 
 
 class Place:
-    """A directory of one program, or its names in the root."""
+    """The files of one program: its own directory or, if `is_shared`, names with its prefix in the root directory."""
 
     def __init__(self, key: str, *, is_shared: bool) -> None:
         self._key, self._is_shared = key, is_shared
@@ -51,12 +51,12 @@ class Place:
             "rename": lambda new: volume.rename(path, self.path(new)),
             "truncate": lambda size: volume.truncate(path, size),
             "mode": lambda mode: volume.chmod(path, mode),
-            "touch": lambda at: volume.utime(path, (at, at)),
+            "touch": lambda time_s: volume.utime(path, (time_s, time_s)),
             "mark": lambda mark: volume.setxattr(path, _MARK, mark.encode()),
         }[op](*value)
 
     async def look(self, volume: AsyncVolume, names: list[str]) -> list[Any]:
-        found = {name: await _entry(volume, self.path(name)) for name in names}
+        entries = {name: await _entry(volume, self.path(name)) for name in names}
         if self._is_shared:
             prefix = f"{self._key}."
             listed = [name.removeprefix(prefix) for name in await volume.listdir() if name.startswith(prefix)]
@@ -64,30 +64,31 @@ class Place:
             listed = ["", *await volume.listdir(self._key)]
         for name in filter(None, listed[:]):
             if await volume.isdir(self.path(name)):
-                listed += [f"{name}/{below}" for below in await volume.listdir(self.path(name))]
-        return [sorted(listed), found]
+                listed += [f"{name}/{child}" for child in await volume.listdir(self.path(name))]
+        return [sorted(listed), entries]
 
 
 async def _entry(volume: AsyncVolume, path: str) -> list[Any] | None:
     try:
-        about = await volume.stat(path)
+        attributes = await volume.stat(path)
     except FileNotFoundError:
         return None
-    if stat.S_ISDIR(about.st_mode):
-        return [about.st_mode, None, None, []]
+    if stat.S_ISDIR(attributes.st_mode):
+        return [attributes.st_mode, None, None, []]
     data = await volume.read_bytes(path)
     runs, rest = [], data
     while rest:
-        first, before, rest = chr(rest[0]), len(rest), rest.lstrip(rest[:1])
-        runs.append([first, before - len(rest)])
-    if about.st_size != len(data):
-        runs.append([f"but a size of {about.st_size}", 0])
+        remainder = rest.lstrip(rest[:1])
+        runs.append([chr(rest[0]), len(rest) - len(remainder)])
+        rest = remainder
+    if attributes.st_size != len(data):
+        runs.append([f"but a size of {attributes.st_size}", 0])
     mark = (await volume.getxattr(path, _MARK)).decode() if _MARK in await volume.listxattr(path) else None
-    return [about.st_mode, int(about.st_mtime), mark, runs]
+    return [attributes.st_mode, int(attributes.st_mtime), mark, runs]
 
 
 class Programs:
-    """Each changes its own place, mostly through one mount, and looks at it through the others."""
+    """Programs that each change their own `Place`, mostly through one mount, and read it through the others."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.history: list[Operation] = []
@@ -112,42 +113,51 @@ class Programs:
 
     async def _work_in(self, key: str, process: int, rng: random.Random) -> None:
         mounts = self._cluster.mounts
-        program, home, looks, is_shared = Program(key, rng), rng.choice(mounts), rng.choice(_LOOKS), rng.random() < 0.3
+        program = Program(key, rng)
+        home = rng.choice(mounts)
+        read_probability = rng.choice(_READ_PROBABILITIES)
+        is_shared = rng.random() < 0.3
         place = Place(key, is_shared=is_shared)
-        while program.count < _LONGEST and self._cluster.is_working:
+        while program.count < _CHANGES_MAX and self._cluster.is_working:
             await pause(rng.choice((0, rng.uniform(0, 2 * _PAUSE_S))))
             mount = home if rng.random() < 0.95 else rng.choice(mounts)
             op, value = program.next() if is_shared or program.tree else ("mkdir", [""])
-            program.count, program.tree = program.count + 1, trees.after(program.tree, op, value)[-1]
-            (authors := self._authors.setdefault(key, set())).add(mount)
+            program.count += 1
+            program.tree = trees.after(program.tree, op, value)[-1]
+            authors = self._authors.setdefault(key, set())
+            authors.add(mount)
             for author in authors:
                 author.may_conflict |= len(authors) > 1
             if not await self._ask(mount, process, op, key, value, place.change, op, *value):
                 return
-            if rng.random() < looks:
+            if rng.random() < read_probability:
                 touched = value[: 2 if op == "rename" else 1]
                 names = [*reversed(touched), *rng.sample(sorted(program.tree), min(1, len(program.tree)))]
                 await self._ask(self._cluster.other_mount(mount, rng), process, trees.LOOK, key, touched, place.look, names)
 
     async def _ask(self, mount: Mount, process: int, op: str, key: str, value: list[Any], call: Any, *arguments: Any) -> bool:
+        """Make a call on `mount`, record it in the history, and return whether it succeeded."""
         called_s = self._world.now
         try:
             kind, result = OK, await mount.call(call, *arguments)
         except Killed:
-            self._note_wait(mount, process, key, called_s)
+            self._record_duration(mount, process, key, called_s)
             raise
         except OSError as error:
             kind, result = FAIL, errno.errorcode[error.errno]
-            if op == trees.LOOK and result in REFUSALS:  # the checker skips a look that fails, so it shows an impossible name
+            if op == trees.LOOK and result in REFUSALS:
+                # The checker skips failed reads, so record this one as a listing with an impossible name.
                 kind, result = OK, [[result], {}]
         if (kind == OK or result in REFUSALS) and any(author.host.is_dead for author in self._authors.get(key, ())):
-            self._note_wait(mount, process, key, called_s)
-            raise Killed  # its unsynced changes may be lost; durability.py checks what is left
+            self._record_duration(mount, process, key, called_s)
+            raise Killed  # a dead author's unsynced changes may be lost; durability.py checks that case
         self.history.append(Operation(mount.number, process, op, key, value, result, kind, called_s, self._world.now))
         self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
         self._cluster.counts.update({"operations": 1, "through proxies": int(kind == OK and mount.is_proxied)})
         return kind == OK
 
-    def _note_wait(self, mount: Mount, process: int, key: str, called_s: float) -> None:
-        """Record a call that cannot be judged as a failed look. The checker still needs its duration, to infer outages."""
+    def _record_duration(self, mount: Mount, process: int, key: str, called_s: float) -> None:
+        """Record a call whose result cannot be checked. It counts as a failed read, whose duration lets the checker infer
+        outages.
+        """
         self.history.append(Operation(mount.number, process, trees.LOOK, key, [], "ENOENT", FAIL, called_s, self._world.now))

@@ -40,17 +40,17 @@ def busy_reading() -> readings.Reading:
     rates = [pb.Rate(operation=name, per_s=12345.6, mean_s=0.0012, p50_s=0.0004, p99_s=1.5) for name in ("", "read", "write")]
     directories = [pb.Directory(volume="v", path=HOSTILE.encode() + b"\xff/run7", bytes_per_s=1e15)] * 20
     hint = pb.Hint(text=f"The mount {HOSTILE[:30]} is slow.", advice="Wait.")
-    seen = pb.OverviewReply(
+    overview = pb.OverviewReply(
         at_mounts=rates, at_leader=rates, at_store=rates, hot=directories, growing=directories, hints=[hint]
     )
-    seen.users.extend([pb.UserLoad(job=HOSTILE, operations_per_s=5)] * 20)
+    overview.users.extend([pb.UserLoad(job=HOSTILE, operations_per_s=5)] * 20)
     mounts = [pb.Mount(host=HOSTILE, volume="v" * 63, all=rates[0], read_bytes_per_s=1e9, hints=[hint])] * 50
     view = cluster_view.look([admin_of("n1")], FakeCluster.of("n1").connect)
-    return readings.Reading(0.0, view, seen, pb.MountsReply(mounts=mounts))
+    return readings.Reading(0.0, view, overview, pb.MountsReply(mounts=mounts))
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (200, 60), (40, 24), (5, 3), (1, 1)])
-def test_the_view_fits_and_obeys_no_name(width: int, height: int) -> None:
+def test_top_fits_the_terminal_and_escapes_control_characters_in_names(width: int, height: int) -> None:
     lines = screen.lines_of(busy_reading(), "", "hits", width, height)
     assert len(lines) == height
     assert all(line.cell_len <= width and line.plain.isprintable() for line in lines)
@@ -62,17 +62,17 @@ def test_the_view_fits_and_obeys_no_name(width: int, height: int) -> None:
         assert re.search("MOUNTS.*cache", text), "the column by which the mounts are sorted stays"
 
 
-def test_claims_are_named() -> None:
-    seen = pb.OverviewReply(hot=[pb.Directory(volume="v", ino=7, claim="team/data")])
+def test_top_labels_directories_and_mounts_with_their_kubernetes_claims() -> None:
+    overview = pb.OverviewReply(hot=[pb.Directory(volume="v", ino=7, claim="team/data")])
     mounts = pb.MountsReply(mounts=[pb.Mount(host="pod", mountpoint="/mnt", claim="team/data")])
-    lines = screen.lines_of(busy_reading()._replace(overview=seen, mounts=mounts), "", "hits", 200, None)
+    lines = screen.lines_of(busy_reading()._replace(overview=overview, mounts=mounts), "", "hits", 200, None)
     assert [line.plain.split("  ")[0] for line in lines if "team" in line] == ["team/data (v:inode 7)", "team/data (pod:/mnt)"]
 
 
-def test_the_json_and_the_causes_are_documented() -> None:
+def test_the_json_of_top_and_the_causes_of_hints_are_documented() -> None:
     facts = readings.describe(busy_reading())
     parts = (facts, facts["at_mounts"][0], facts["hot"][0], facts["mounts"][0], facts["hints"][0], hints.CAUSES)
-    assert [sorted(json_keys("### keelfs top --json", at)) for at in range(len(parts))] == list(map(sorted, parts))
+    assert [sorted(json_keys("### keelfs top --json", index)) for index in range(len(parts))] == list(map(sorted, parts))
     assert facts["mounts"][0]["cache_hit_ratio"] is None
     assert list(screen.SORT_KEYS.values()) == list(pages.SORTS) == list(activity_service.ORDERS)
 
@@ -100,19 +100,19 @@ class Terminal:
             self.output += os.read(self._master, 1 << 16)
 
     def lines(self) -> list[str]:
-        """Of the newest screen."""
+        """Return the lines of the latest screen, without escape sequences."""
         self._read()
         newest = self.output.decode(errors="replace").rpartition("\x1b[H")[2]
         return re.sub(r"\x1b\[[?\d;]*[a-zA-Z]|\r", "", newest).split("\n")
 
-    def shows(self, pattern: str) -> None:
+    def wait_for_text(self, pattern: str) -> None:
         try:
             wait_for(lambda: re.search(pattern, "\n".join(self.lines())), pattern, every_s=0.05)
         except AssertionError as error:
             raise AssertionError("\n".join(self.lines())) from error
 
-    def ends(self, code: int) -> None:
-        """With the terminal as it was."""
+    def expect_exit(self, code: int) -> None:
+        """Wait for the process to exit with `code`, and check that it has restored the terminal."""
         wait_for(lambda: self._read() or self.process.poll() is not None, "its end")
         self._read()
         assert self.process.returncode == code, self.output[-2000:]
@@ -147,14 +147,14 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scraped]:
 
 
 @pytest.mark.full
-def test_one_view_as_text_and_as_json(three: Scraped) -> None:
+def test_top_prints_a_single_view_as_text_or_json(three: Scraped) -> None:
     def facts() -> dict:
         return json.loads(three.keelfs("top", three.url, "--json", "--limit", 2).stdout)
 
     slow = host_of(SESSIONS - 1)
     wait_for(lambda: facts()["mounts"][0]["store"]["mean_s"] == pytest.approx(0.8), "the slow mount first")
-    found = facts()
-    assert (found["sessions"], len(found["mounts"]), found["mounts"][0]["host"]) == (SESSIONS, 2, slow)
+    view = facts()
+    assert (view["sessions"], len(view["mounts"]), view["mounts"][0]["host"]) == (SESSIONS, 2, slow)
     text = three.keelfs("top", three.address, "--sort", "host").stdout
     assert re.search(rf"MOUNTS.*\n{host_of(0)}:/mnt/data +test ", text)
     assert f"! The mount {slow}:/mnt/data waits for its object store" in text
@@ -162,36 +162,38 @@ def test_one_view_as_text_and_as_json(three: Scraped) -> None:
     assert three.keelfs("top", three.url, "--sort", "size", check=False).returncode == ExitCode.USAGE
 
 
-def test_a_signal_restores_the_terminal(three: Scraped) -> None:
+def test_top_restores_the_terminal_on_sigterm(three: Scraped) -> None:
     with contextlib.closing(Terminal(three, three.url)) as terminal:
-        terminal.shows("q quit")
+        terminal.wait_for_text("q quit")
         assert termios.tcgetattr(terminal.slave) != terminal.before
         terminal.process.send_signal(signal.SIGTERM)
-        terminal.ends(ExitCode.INTERRUPTED)
+        terminal.expect_exit(ExitCode.INTERRUPTED)
 
 
 @pytest.mark.full
-def test_the_live_view_and_the_metrics_through_a_failover_and_without_a_majority(three: Scraped) -> None:
+def test_top_and_the_metrics_reflect_a_failover_and_a_lost_majority(three: Scraped) -> None:
     first = three.leader()
     others = [name for name in three.nodes if name != first]
     assert three.scrape(others[0]).rows() == documented("Every process", "Every node")
     with contextlib.closing(Terminal(three, three.place(first).listen, "--interval", "0.5s")) as terminal:
-        terminal.shows(rf"ok: leader {first}, 3 of 3 voters, {SESSIONS} mounts(?s:.*)MOUNTS.*\n! {host_of(SESSIONS - 1)}")
+        terminal.wait_for_text(
+            rf"ok: leader {first}, 3 of 3 voters, {SESSIONS} mounts(?s:.*)MOUNTS.*\n! {host_of(SESSIONS - 1)}"
+        )
         terminal.press(b"h")
-        terminal.shows(rf"MOUNTS.*\n{host_of(0)}")
+        terminal.wait_for_text(rf"MOUNTS.*\n{host_of(0)}")
         terminal.resize(60, 20)
         wait_for(lambda: [len(line) for line in terminal.lines()] == [60] * 20, "the new size")
 
         three.kill(first)
-        terminal.shows(rf"degraded: leader ({'|'.join(others)}), 2 of 3(?s:.*)MOUNTS.*\n{host_of(0)}")
+        terminal.wait_for_text(rf"degraded: leader ({'|'.join(others)}), 2 of 3(?s:.*)MOUNTS.*\n{host_of(0)}")
         second = three.leader()
-        found = three.scrape(second)
-        assert (found("keelfs_cluster_voters_reachable"), found("keelfs_member_reachable", member=first)) == (2, 0)
+        metric = three.scrape(second)
+        assert (metric("keelfs_cluster_voters_reachable"), metric("keelfs_member_reachable", member=first)) == (2, 0)
 
         three.kill(second)
-        terminal.shows("down: leader none(?s:.*)there is no leader")
+        terminal.wait_for_text("down: leader none(?s:.*)there is no leader")
         (last,) = set(others) - {second}
         wait_for(lambda: three.scrape(last)("keelfs_node_has_leader") == 0, "a node without a leader")
         assert three.keelfs("top", three.address, "--once", check=False).returncode == ExitCode.UNAVAILABLE
         terminal.press(b"q")
-        terminal.ends(ExitCode.OK)
+        terminal.expect_exit(ExitCode.OK)

@@ -1,4 +1,4 @@
-"""A program that closes nothing. Argument: a URL. It must print nothing but its last line, and lose nothing."""
+"""A program that closes no files and no volume. Its argument is a URL. It must print only "done", and lose no data."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ if __name__ == "__main__":
     if not (child := os.fork()):
         assert volume.read_bytes("busy") == DATA
         atexit.unregister(write_at_exit)
-        sys.exit()  # with all finalizers
+        sys.exit()  # a normal exit, which runs all finalizers
     assert os.waitpid(child, 0)[1] == 0
     threading.Thread(target=list, args=(volume.watch(),), daemon=True).start()
     threading.Thread(target=write_late, args=(volume,)).start()

@@ -52,8 +52,8 @@ def test_an_ordinary_user_without_a_home_needs_only_a_url(cluster: Cluster) -> N
             volume.makedirs("new")
             volume.write_text("new/file", volume.read_text("old"))
             volume.clone("new", "copy")
-            said: list[object] = [volume.url, volume.path_of(f"{team.url}/new/file"), volume.path_of(f"{team.url}2")]
-            return [*said, volume.quota().files, errno_of(lambda: volume.write_text("old", ""))]
+            paths: list[object] = [volume.url, volume.path_of(f"{team.url}/new/file"), volume.path_of(f"{team.url}2")]
+            return [*paths, volume.quota().files, errno_of(lambda: volume.write_text("old", ""))]
 
     keelfs.Volume(team.url).close()  # the user may not be able to read this checkout
     shutil.chown(cluster.home / "objects", ALICE.uid)
@@ -65,7 +65,7 @@ def test_an_ordinary_user_without_a_home_needs_only_a_url(cluster: Cluster) -> N
     assert not was_refused(team)
 
 
-def test_a_grant_for_one_user_with_quotas(cluster: Cluster) -> None:
+def test_a_grant_maps_the_user_and_allows_quotas_only_below_its_directory(cluster: Cluster) -> None:
     team = Team(cluster, "mapped", "--as", "7:8", "--quotas")
     (team.whole / "private").mkdir(0o700)
     options = certificate(team)
@@ -80,12 +80,12 @@ def test_a_grant_for_one_user_with_quotas(cluster: Cluster) -> None:
         assert volume.stat("d/file")[4:7] == (7, 8, 3)
         volume.set_quota("d", inodes=5)
         refused = (lambda: volume.set_quota("/", inodes=5), lambda: volume.listdir("private"), lambda: volume.stat("private/x"))
-        assert [errno_of(one) for one in (*refused, volume.watch)] == [errno.EACCES] * 4
+        assert [errno_of(call) for call in (*refused, volume.watch)] == [errno.EACCES] * 4
         cluster.keelfs("grant", "revoke", team.name, team.url)
         wait_for(lambda: errno_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
 
 
-def test_a_team_watches_its_directory(cluster: Cluster) -> None:
+def test_a_tenants_watch_hides_paths_outside_its_directory(cluster: Cluster) -> None:
     team = Team(cluster, "watcher")
     with keelfs.Volume(team.url, **certificate(team)) as volume, volume.watch() as changes:
         (team.whole / "old").rename(cluster.mountpoint / "outside")
@@ -93,20 +93,20 @@ def test_a_team_watches_its_directory(cluster: Cluster) -> None:
     assert (change.op, change.path, change.new_path) == ("rename", "/old", None)
 
 
-def test_an_append_only_token(cluster: Cluster) -> None:
+def test_an_append_only_token_allows_appends_but_no_overwrite_or_removal(cluster: Cluster) -> None:
     team = Team(cluster, "logger", "--mode", "append-only")
     with keelfs.Volume(team.url, token_file=team.token) as volume, volume.open_unnamed() as unnamed:
         with volume.open("old", "a") as file:
             file.write("new\n")
         refused = (lambda: volume.write_text("old", ""), lambda: volume.remove("old"), lambda: unnamed.publish("old"))
-        assert [errno_of(one) for one in refused] == [errno.EPERM] * 3
+        assert [errno_of(call) for call in refused] == [errno.EPERM] * 3
         assert (volume.listdir(), volume.read_text("old")) == (["old"], "old\nnew\n")
         assert not was_refused(team)
         assert errno_of(volume.watch) == errno.EACCES
 
 
 @pytest.mark.full
-def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_api_works_with_encryption_presigned_urls_and_a_cache_group(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with StrictS3().running() as s3, Cluster(home, store=place(s3)) as cluster:
@@ -118,11 +118,11 @@ def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, mo
         with pytest.raises((OSError, ValueError), match="encrypted"):
             keelfs.Volume(cluster.url)
 
-        def work() -> list[object]:  # in a child, because a process with a key leaves no core file
+        def work() -> list[object]:  # runs in a child, because loading a key disables core dumps
             with keelfs.Volume(cluster.url, key_file=key, cache_dir=home / "cache", cache_group="g", leases=True) as volume:
                 volume.write_bytes("new", DATA)
-                data, counted = volume.read_bytes("old"), volume.run(counters)
-                return [data == DATA, counted["group_hits"] + counted["group_misses"] > 0]  # a busy member may be too slow
+                data, stats = volume.read_bytes("old"), volume.run(counters)
+                return [data == DATA, stats["group_hits"] + stats["group_misses"] > 0]  # a busy member may be too slow
 
         (top / "old").write_bytes(DATA)
         assert as_user(User(0, 0), work) == [True, True]
@@ -130,7 +130,7 @@ def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, mo
 
 
 @pytest.mark.full
-def test_a_failover(home: Path) -> None:
+def test_open_files_and_watches_survive_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         with keelfs.Volume(cluster.url) as volume, volume.watch() as changes:
@@ -140,18 +140,18 @@ def test_a_failover(home: Path) -> None:
                 file.write(DATA)
             volume.mkdir("after")
             assert volume.read_bytes("file") == DATA * 2
-            assert next(one for one in changes if one.op == "mkdir").path == "/after"
+            assert next(change for change in changes if change.op == "mkdir").path == "/after"
 
 
 @pytest.mark.full
-def test_a_mirror(home: Path) -> None:
+def test_clients_of_a_mirror_and_its_source_see_each_others_changes(home: Path) -> None:
     with Cluster(home) as source, contextlib.ExitStack() as stack:
         source.start()
         mirror = stack.enter_context(source.mirror("mirror"))
         mirror.server.start()
         wait_for(lambda: not errno_of(lambda: keelfs.Volume(mirror.url).close()), "the mirror to have the volume")
-        with keelfs.Volume(mirror.url, consistency="strong") as near, keelfs.Volume(source.url) as far:
-            near.write_bytes("file", DATA)
-            assert far.read_bytes("file") == DATA
-            far.rename("file", "renamed")
-            assert near.listdir() == ["renamed"]
+        with keelfs.Volume(mirror.url, consistency="strong") as via_mirror, keelfs.Volume(source.url) as via_source:
+            via_mirror.write_bytes("file", DATA)
+            assert via_source.read_bytes("file") == DATA
+            via_source.rename("file", "renamed")
+            assert via_mirror.listdir() == ["renamed"]

@@ -1,7 +1,7 @@
 """Random calls by several users give the same results and errors through the API and through a mount.
 
-Each call is made in two equal trees: in one through the API, in the other through the mount. Which is which changes all the
-time, so each side must also see the other's changes at once.
+Each call is made in two identical trees, in one through the API and in the other through the mount. The trees swap these roles
+at random, so each side must also see the other's changes immediately.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from tests.kit.real.users import USERS, User, as_user
 
 ROOT: Final = User(0, 0)
 NOREPLACE: Final = 1
-LONG: Final = "x" * 256  # not in renames: if the other path has an error too, the kernel reports that one
+LONG: Final = "x" * 256  # not used in renames: if the other path is bad too, the kernel reports its error
 MODES: Final = (0o777, 0o777, 0o755, 0o770, 0o666, 0o711, 0o744, 0o600, 0o000, 0o1777, 0o2775, 0o6777)
 XATTRS: Final = ("user.a", "user.a", "trusted.a", "other.a")
 ACLS: Final = ("u::rwx,u:4102:rwx,g::-,o::-", "u::rwx,g::rx,g:4202:-,o::rwx", "u::rw,u:4101:rwx,g::r,m::r,o::x", "")
 
 
 class Mounted:
-    """The methods of a volume object, through a mount."""
+    """An adapter that implements the methods of a volume object with system calls on a mount."""
 
     def __init__(self, top: Path) -> None:
         self._top = f"{top}/"
@@ -54,23 +54,26 @@ class Mounted:
         os.setxattr(self._top + path, acl_name(default), acl_value(text))
 
 
-def about(found: os.stat_result) -> tuple[object, ...]:
-    size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
-    return oct(found.st_mode), found.st_uid, found.st_gid, found.st_nlink, size, found.st_mtime == 1000.5
+def comparable_stat(info: os.stat_result) -> tuple[object, ...]:
+    size = 0 if stat.S_ISDIR(info.st_mode) else info.st_size
+    return oct(info.st_mode), info.st_uid, info.st_gid, info.st_nlink, size, info.st_mtime == 1000.5
 
 
-def use(side: Any, path: str, mode: str, data: bytes, offset: int) -> object:
-    """The data stays inline: the client's threads could not write to the store as another user."""
+def exercise_file(side: Any, path: str, mode: str, data: bytes, offset: int) -> object:
+    """Open, seek, write and read a file as far as `mode` allows, and return the results.
+
+    The data must be small enough to stay inline, because the client's threads cannot write to the store as another user.
+    """
     with side.open(path, mode) as file:
-        said = [file.tell(), file.seek(offset)]
+        results = [file.tell(), file.seek(offset)]
         if file.writable():
             file.write(data)
             file.flush()
             if offset == 7:
                 file.truncate(20)
         if file.readable():
-            said += [file.seek(0), file.read()]
-        return said
+            results += [file.seek(0), file.read()]
+        return results
 
 
 def random_path(rng: random.Random) -> str:
@@ -80,12 +83,14 @@ def random_path(rng: random.Random) -> str:
 
 def random_call(rng: random.Random) -> tuple[str, Callable[[Any], object]]:
     path, path2, mode, flag = random_path(rng), random_path(rng), rng.choice(MODES), rng.random() < 0.5
-    how, data, offset = rng.choice(("rb", "wb", "xb", "ab", "r+b", "w+b", "a+b")), rng.randbytes(9), rng.choice((0, 7, 30))
+    open_mode = rng.choice(("rb", "wb", "xb", "ab", "r+b", "w+b", "a+b"))
+    data = rng.randbytes(9)
+    offset = rng.choice((0, 7, 30))
     attribute, text, user = rng.choice(XATTRS), rng.choice(ACLS), rng.choice(USERS)
     calls: dict[str, Callable[[Any], object]] = {
-        "open": lambda side: use(side, path, how, data, offset),
-        "write": lambda side: use(side, path, "wb", data, offset),
-        "read": lambda side: use(side, path, "rb", data, offset),
+        "open": lambda side: exercise_file(side, path, open_mode, data, offset),
+        "write": lambda side: exercise_file(side, path, "wb", data, offset),
+        "read": lambda side: exercise_file(side, path, "rb", data, offset),
         "mkdir": lambda side: side.mkdir(path),
         "mkdir with a mode": lambda side: side.mkdir(path, mode),
         "rmdir": lambda side: side.rmdir(path),
@@ -94,7 +99,7 @@ def random_call(rng: random.Random) -> tuple[str, Callable[[Any], object]]:
         "link": lambda side: side.link(path, path2),
         "symlink": lambda side: side.symlink(path2, path),
         "readlink": lambda side: side.readlink(path),
-        "stat": lambda side: about(side.stat(path, follow_symlinks=flag)),
+        "stat": lambda side: comparable_stat(side.stat(path, follow_symlinks=flag)),
         "listdir": lambda side: sorted(side.listdir(path)),
         "chmod": lambda side: side.chmod(path, mode),
         "chown": lambda side: side.chown(path, user.uid if flag else -1, user.gid, follow_symlinks=bool(offset)),
@@ -107,7 +112,7 @@ def random_call(rng: random.Random) -> tuple[str, Callable[[Any], object]]:
         "setacl": lambda side: side.setacl(path, text, default=flag),
     }
     name = rng.choice(list(calls))
-    return f"{name} {path[:20]} {path2[:20]} {mode:o} {flag} {how} {offset} {attribute[:9]} {text}", calls[name]
+    return f"{name} {path[:20]} {path2[:20]} {mode:o} {flag} {open_mode} {offset} {attribute[:9]} {text}", calls[name]
 
 
 def outcome(call: Callable[[Any], object], side: object, user: User) -> object:
@@ -123,32 +128,34 @@ def outcome(call: Callable[[Any], object], side: object, user: User) -> object:
 
 
 def tree(top: Path) -> dict[str, object]:
-    found: dict[str, object] = {}
+    entries: dict[str, object] = {}
     for folder, directories, files in os.walk(top):
         for path in (os.path.join(folder, name) for name in directories + files):
             info = os.lstat(path)
             attributes = {
                 name: os.getxattr(path, name, follow_symlinks=False) for name in os.listxattr(path, follow_symlinks=False)
             }
-            data = use(Mounted(top), os.path.relpath(path, top), "rb", b"", 0) if stat.S_ISREG(info.st_mode) else None
-            found[os.path.relpath(path, top)] = about(info), attributes, data
-    return found
+            data = exercise_file(Mounted(top), os.path.relpath(path, top), "rb", b"", 0) if stat.S_ISREG(info.st_mode) else None
+            entries[os.path.relpath(path, top)] = comparable_stat(info), attributes, data
+    return entries
 
 
 def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...], leases: bool) -> tuple[list[str], list[str]]:
-    """Return the differences, and the errors that occurred."""
+    """Run `steps` random calls on both sides. Return a description of the first difference, and the errno names seen."""
     rng, tops, errors = random.Random(seed), (here / "0", here / "1"), set()
     for top in tops:
         top.mkdir()
         top.chmod(0o777)
-    with keelfs.Volume(f"{url}/0", leases=leases) as one, keelfs.Volume(f"{url}/1", leases=leases) as other:
+    with keelfs.Volume(f"{url}/0", leases=leases) as first, keelfs.Volume(f"{url}/1", leases=leases) as second:
         for step in range(steps):
-            (name, call), user, which = random_call(rng), rng.choice(users), rng.randrange(2)
+            name, call = random_call(rng)
+            user = rng.choice(users)
+            api_tree = rng.randrange(2)
             os.umask(rng.choice((0, 0, 0o022, 0o077)))
-            got = outcome(call, (one, other)[which], user)
-            if got != "EXDEV" and got != (wanted := outcome(call, Mounted(tops[1 - which]), user)):
-                return [f"step {step}, uid {user.uid}: {name}: {got!r}, not {wanted!r}", str(tree(tops[0]))], []
-            errors |= {got} if isinstance(got, str) and got.startswith("E") else set()
+            actual = outcome(call, (first, second)[api_tree], user)
+            if actual != "EXDEV" and actual != (expected := outcome(call, Mounted(tops[1 - api_tree]), user)):
+                return [f"step {step}, uid {user.uid}: {name}: {actual!r}, not {expected!r}", str(tree(tops[0]))], []
+            errors |= {actual} if isinstance(actual, str) and actual.startswith("E") else set()
             if step % 50 == 49 and tree(tops[0]) != tree(tops[1]):
                 return [f"step {step}, uid {user.uid}: {name}: the trees differ", *(str(tree(top)) for top in tops)], []
     return [], sorted(errors)
@@ -164,9 +171,11 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
     ],
 )
 @pytest.mark.budget(full_s=6)
-def test_random_calls(url: str, here: Path, users: tuple[User, ...], leases: bool, budget: Budget) -> None:
+def test_random_calls_give_the_same_results_through_the_api_and_a_mount(
+    url: str, here: Path, users: tuple[User, ...], leases: bool, budget: Budget
+) -> None:
     missing = {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"}
-    for _ in range(10):  # a single round may not meet each of these errors
+    for _ in range(10):  # a single round may not produce all of these errors
         for seed in budget.seeds():
             (top := here / str(seed)).mkdir()
             differences, errors = as_user(ROOT, partial(compare, f"{url}/{seed}", top, seed, 500, users, leases))

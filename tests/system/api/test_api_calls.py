@@ -1,4 +1,4 @@
-"""The calls of keelfs.Volume and keelfs.AsyncVolume, beside a mount of the same directory."""
+"""The calls of keelfs.Volume and keelfs.AsyncVolume, checked against a mount of the same directory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def open_inodes(client: Client) -> tuple[int, int]:
     return len(client.top.cache.files), len(client.meta.session.held())
 
 
-def test_text_and_binary_files_are_those_of_io(volume: keelfs.Volume, here: Path) -> None:
+def test_open_returns_standard_io_text_and_binary_files(volume: keelfs.Volume, here: Path) -> None:
     with volume.open("text", "w", encoding="utf-16", newline="\r\n") as text:
         assert (type(text), text.name, text.mode) == (io.TextIOWrapper, "text", "w")
         print("één\ntwee", file=text)
@@ -57,37 +57,39 @@ def test_text_and_binary_files_are_those_of_io(volume: keelfs.Volume, here: Path
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [{"mode": "wz"}, {"mode": "w", "encoding": "none"}, {"mode": "wb", "newline": ""}])
-def test_wrong_arguments_do_not_empty_a_file(volume: keelfs.Volume, options: dict[str, Any]) -> None:
+def test_open_with_invalid_arguments_does_not_truncate_the_file(volume: keelfs.Volume, options: dict[str, Any]) -> None:
     volume.write_text("file", "kept")
     with pytest.raises((ValueError, LookupError)):
         volume.open("file", **options)
     assert volume.read_text("file") == "kept"
 
 
-def test_large_files_and_ranges(volume: keelfs.Volume, here: Path) -> None:
+def test_a_large_file_reads_correctly_whole_by_ranges_and_from_threads(volume: keelfs.Volume, here: Path) -> None:
     assert volume.write_bytes("large", bytearray(LARGE)) == len(LARGE)
     assert (here / "large").read_bytes() == volume.read_bytes("large") == LARGE
     ranges = [(None, 5), (-7, None), (5, -5), (9, 3), (1 << 20, 1 << 40), (1 << 40, None), (-(1 << 40), 2), (0, 0)]
-    wanted = [LARGE[start:stop] for start, stop in ranges]
-    assert volume.read_ranges(("large", *one) for one in ranges) == wanted
+    expected = [LARGE[start:stop] for start, stop in ranges]
+    assert volume.read_ranges(("large", *bounds) for bounds in ranges) == expected
     with volume.open("large", "rb", buffering=0) as file:
-        assert file.read_ranges(ranges) == wanted
+        assert file.read_ranges(ranges) == expected
         buffer = bytearray(20 << 20)
         assert file.preadinto(buffer, 3) == len(LARGE) - 3
-        del buffer[len(LARGE) - 3 :]  # it is not lent any more
+        del buffer[len(LARGE) - 3 :]  # resizing fails if the client still holds a view
         assert buffer == LARGE[3:]
         offsets = range(0, len(LARGE), 100_001)
         with ThreadPoolExecutor(8) as threads:
-            assert list(threads.map(lambda at: file.pread(999, at), offsets)) == [LARGE[at : at + 999] for at in offsets]
-    missing, found = volume.read_ranges([("missing", 0, 1), ("large", 0, 1)], return_exceptions=True)
-    assert (type(missing), found) == (FileNotFoundError, LARGE[:1])
+            assert list(threads.map(lambda offset: file.pread(999, offset), offsets)) == [
+                LARGE[offset : offset + 999] for offset in offsets
+            ]
+    missing, first_byte = volume.read_ranges([("missing", 0, 1), ("large", 0, 1)], return_exceptions=True)
+    assert (type(missing), first_byte) == (FileNotFoundError, LARGE[:1])
     with pytest.raises(FileNotFoundError):
         volume.read_ranges([("large", None, None), ("missing", 0, 1)])
     wait_for(lambda: volume.run(open_inodes) == (0, 0), "all files to be closed")
 
 
 @pytest.mark.full
-def test_an_open_file_follows_a_mount(volume: keelfs.Volume, here: Path) -> None:
+def test_an_open_file_sees_changes_made_through_a_mount(volume: keelfs.Volume, here: Path) -> None:
     (here / "file").write_bytes(b"a" * 100_000)
     with volume.open("file", "rb", buffering=0) as reader, volume.open("file", "ab", buffering=0) as appender:
         assert reader.pread(3, 99_998) == b"aa"
@@ -104,7 +106,7 @@ def test_an_open_file_follows_a_mount(volume: keelfs.Volume, here: Path) -> None
 
 
 @pytest.mark.full
-def test_a_file_that_is_replaced_all_the_time_is_always_there(volume: keelfs.Volume, url: str) -> None:
+def test_publish_replaces_a_file_atomically_for_concurrent_readers(volume: keelfs.Volume, url: str) -> None:
     volume.write_bytes("file", b"0" * 10)
 
     def replace() -> None:
@@ -123,7 +125,7 @@ def test_a_file_that_is_replaced_all_the_time_is_always_there(volume: keelfs.Vol
     assert volume.listdir() == ["file"]
 
 
-def test_an_unnamed_file_appears_whole_or_never(volume: keelfs.Volume, here: Path) -> None:
+def test_an_unnamed_file_appears_only_when_published_and_is_then_complete(volume: keelfs.Volume, here: Path) -> None:
     volume.write_text("old", "old")
     with volume.open_unnamed() as file:
         file.write(LARGE[:50_000])
@@ -140,7 +142,7 @@ def test_an_unnamed_file_appears_whole_or_never(volume: keelfs.Volume, here: Pat
 
 
 @pytest.mark.full
-def test_errors_have_the_names_of_files(volume: keelfs.Volume, cluster: Cluster) -> None:
+def test_errors_have_standard_types_and_name_the_bad_path_or_option(volume: keelfs.Volume, cluster: Cluster) -> None:
     with pytest.raises(FileNotFoundError) as raised:
         volume.rename("a", "b")
     assert str(raised.value) == "[Errno 2] No such file or directory: 'a' -> 'b'"
@@ -159,7 +161,7 @@ def test_errors_have_the_names_of_files(volume: keelfs.Volume, cluster: Cluster)
 
 @pytest.mark.full
 @pytest.mark.parametrize("path", ["..", "a/../../x", "up/x", "absolute"])
-def test_no_path_leaves_the_directory(volume: keelfs.Volume, path: str) -> None:
+def test_paths_cannot_escape_the_root_of_a_volume_object(volume: keelfs.Volume, path: str) -> None:
     volume.mkdir("a")
     volume.symlink("a/../..", "up")
     volume.symlink("/a", "absolute")
@@ -168,7 +170,7 @@ def test_no_path_leaves_the_directory(volume: keelfs.Volume, path: str) -> None:
     assert not volume.exists(path)
 
 
-def test_trees(volume: keelfs.Volume, here: Path) -> None:
+def test_trees_can_be_created_walked_cloned_and_removed(volume: keelfs.Volume, here: Path) -> None:
     volume.makedirs("top/a/b", 0o700)
     volume.makedirs("top/skipped/below/", exist_ok=True)
     volume.makedirs("top/a", exist_ok=True)
@@ -185,8 +187,8 @@ def test_trees(volume: keelfs.Volume, here: Path) -> None:
         walked[path] = len(files)
     assert walked == {"top": 0, "top/a": 1, "top/a/b": 70}
     for entry in volume.scandir("top/a") + volume.scandir("top/a/b"):
-        ours, theirs = entry.stat(), os.lstat(here / entry)
-        assert (ours[:2], ours[3:7], ours.st_mtime_ns) == (theirs[:2], theirs[3:7], theirs.st_mtime_ns)
+        api_stat, mount_stat = entry.stat(), os.lstat(here / entry)
+        assert (api_stat[:2], api_stat[3:7], api_stat.st_mtime_ns) == (mount_stat[:2], mount_stat[3:7], mount_stat.st_mtime_ns)
         assert (entry.is_dir(), entry.is_symlink()) == (entry.name == "b", entry.name == "link")
     for path, number in (("/", errno.EINVAL), ("top/a/link", errno.ENOTDIR), ("missing", errno.ENOENT)):
         with pytest.raises(OSError, match=os.strerror(number)):
@@ -197,7 +199,7 @@ def test_trees(volume: keelfs.Volume, here: Path) -> None:
     assert (here / "copy/a/b/69").read_bytes() == b"x" * 69
 
 
-def test_acls_as_text(volume: keelfs.Volume) -> None:
+def test_acls_are_set_and_read_in_text_form(volume: keelfs.Volume) -> None:
     volume.mkdir("d", 0o750)
     assert (volume.getacl("d"), volume.getacl("d", default=True)) == ("user::rwx,group::r-x,other::---", "")
     volume.setacl("d", "o::-,u:7:rw,user:root:x,g::r,u::rwx", default=True)
@@ -207,19 +209,19 @@ def test_acls_as_text(volume: keelfs.Volume) -> None:
         volume.setacl("d", "u:7:q")
 
 
-def test_an_incomplete_acl_is_explained(volume: keelfs.Volume) -> None:
+def test_the_error_for_an_incomplete_acl_names_the_required_entries(volume: keelfs.Volume) -> None:
     with pytest.raises(OSError, match="needs the entries user::") as raised:
         volume.setacl(".", "u:7:r")
     assert raised.value.errno == errno.EINVAL
 
 
-def test_advice_names_the_options_of_python() -> None:
+def test_a_tls_error_names_the_python_options() -> None:
     with pytest.raises(PermissionError, match=r"options tls_ca, tls_cert, tls_key, insecure, or .* KEELFS_TLS_CA") as raised:
         keelfs.Volume("keel://192.0.2.1/test")
     assert ".: " not in str(raised.value)
 
 
-def test_localhost_finds_the_certificate(url: str) -> None:
+def test_a_localhost_url_finds_the_local_certificate(url: str) -> None:
     with keelfs.Volume(url.replace("127.0.0.1", "localhost")) as volume:
         assert volume.listdir() == []
 
@@ -227,7 +229,9 @@ def test_localhost_finds_the_certificate(url: str) -> None:
 @pytest.mark.parametrize(
     ("is_local", "advice"), [(True, "Run as the user who owns it"), (False, "those of the volume's store")]
 )
-def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyPatch, is_local: bool, advice: str) -> None:
+def test_denied_access_to_the_store_raises_an_error_with_advice(
+    url: str, monkeypatch: pytest.MonkeyPatch, is_local: bool, advice: str
+) -> None:
     def refuse(*_: object) -> None:
         raise ObjectDenied("no.")
 
@@ -239,12 +243,12 @@ def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.full
-def test_quotas(volume: keelfs.Volume) -> None:
+def test_a_quota_can_be_set_read_enforced_and_removed(volume: keelfs.Volume) -> None:
     volume.mkdir("d")
     volume.write_bytes("d/file", bytes(8192))
     volume.set_quota("d", bytes=1 << 20, inodes=9)
-    found = volume.quota("d")
-    assert (found.bytes_used, found.files, found.bytes, found.inodes) == (8192, 1, 1 << 20, 9)
+    quota = volume.quota("d")
+    assert (quota.bytes_used, quota.files, quota.bytes, quota.inodes) == (8192, 1, 1 << 20, 9)
     assert volume.statvfs("d").f_blocks == 256
     with pytest.raises(OSError, match="quota"):
         volume.write_bytes("d/file", LARGE)
@@ -253,7 +257,7 @@ def test_quotas(volume: keelfs.Volume) -> None:
     wait_for(lambda: volume.quota("d") == Quota(0, 0, 0), "the quota to be gone")
 
 
-def test_a_watch_starts_at_once_and_can_be_continued(volume: keelfs.Volume, here: Path) -> None:
+def test_a_watch_starts_immediately_and_can_resume_from_a_position(volume: keelfs.Volume, here: Path) -> None:
     volume.makedirs("d/before")
     volume.symlink("d", "link")
     with volume.watch("link") as changes:
@@ -263,7 +267,7 @@ def test_a_watch_starts_at_once_and_can_be_continued(volume: keelfs.Volume, here
         first, second = next(changes), next(changes)
         threading.Timer(0.05, changes.close).start()
         assert list(changes) == []
-    assert [(one.op, one.path, one.new_path) for one in (first, second)] == [
+    assert [(change.op, change.path, change.new_path) for change in (first, second)] == [
         ("mkdir", "/d/new", None),
         ("rename", "/d/new", "/d/newer"),
     ]
@@ -271,7 +275,7 @@ def test_a_watch_starts_at_once_and_can_be_continued(volume: keelfs.Volume, here
         assert next(changes) == second
 
 
-def test_a_read_only_volume(volume: keelfs.Volume) -> None:
+def test_a_read_only_volume_object_refuses_all_changes(volume: keelfs.Volume) -> None:
     volume.write_text("file", "text")
     with keelfs.Volume(volume.url, read_only=True) as reader:
         reader.makedirs("/", exist_ok=True)
@@ -299,7 +303,7 @@ def test_closing_a_volume_stores_its_open_files(url: str, here: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here: Path) -> None:
+def test_unreferenced_files_and_volumes_are_closed_even_in_the_client_thread(url: str, here: Path) -> None:
     async def collect(_: Client) -> None:
         gc.collect(0)
 
@@ -320,8 +324,10 @@ def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here
 
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["w", "ab"])
-def test_the_buffer_of_a_file_in_a_cycle_is_stored(volume: keelfs.Volume, here: Path, mode: str) -> None:
-    """The collector closes the oldest object first. Under a quota the last write waits, and the close must not overtake it."""
+def test_a_file_in_a_reference_cycle_is_flushed_when_collected(volume: keelfs.Volume, here: Path, mode: str) -> None:
+    """The garbage collector closes the oldest object first. Under a quota the last write waits, and close must not
+    overtake it.
+    """
 
     async def collect(_: Client) -> None:
         gc.collect(0)
@@ -340,54 +346,60 @@ def test_the_buffer_of_a_file_in_a_cycle_is_stored(volume: keelfs.Volume, here: 
 
 
 @pytest.mark.full
-def test_closing_a_volume_flushes_a_text_layer_of_the_program(url: str, here: Path) -> None:
+def test_closing_a_volume_flushes_a_text_wrapper_created_by_the_caller(url: str, here: Path) -> None:
     with keelfs.Volume(url) as volume:
         text = io.TextIOWrapper(volume.open("file", "wb"))
         text.write("buffered")
     assert (here / "file").read_text() == "buffered"
 
 
-def test_a_wrong_number_is_refused_before_it_changes_anything(volume: keelfs.Volume) -> None:
-    half: Any = 1.0
+def test_invalid_offsets_and_uids_are_refused_without_changing_the_file(volume: keelfs.Volume) -> None:
+    float_offset: Any = 1.0
     with volume.open("file", "wb", buffering=0) as file:
         file.write(b"kept")
         for call in (file.seek, file.truncate, lambda offset: file.pwrite(b"x", offset)):
             with pytest.raises(TypeError):
-                call(half)
+                call(float_offset)
     for uid in (-2, 2**32 - 1):
         with pytest.raises(OverflowError):
             volume.chown("file", uid, -1)
     assert (volume.read_bytes("file"), volume.stat("file").st_uid) == (b"kept", 0)
 
 
-def test_an_option_that_is_none_is_left_out_and_a_switch_must_be_a_bool(url: str) -> None:
-    nothing: Any = dict.fromkeys(Options.__annotations__)
-    config = config_of(url, nothing)
+def test_none_options_are_ignored_and_flags_must_be_bools(url: str) -> None:
+    all_none: Any = dict.fromkeys(Options.__annotations__)
+    config = config_of(url, all_none)
     assert (config.access.insecure, config.cache) == (False, config_of(url, {}).cache)
     for wrong in list[Any]((0, "false")):
         with pytest.raises(ValueError, match="True or False"):
             config_of(url, {"insecure": wrong})
 
 
-def test_condas_python_lacks_some_system_calls(volume: keelfs.Volume, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_api_works_without_the_system_calls_that_conda_python_lacks(
+    volume: keelfs.Volume, here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("RWF_NOWAIT", "pidfd_open"):
         monkeypatch.delattr(os, name, raising=False)
     (here / "file").write_bytes(LARGE)
     with volume.open("file", "rb", buffering=0) as file:  # the first read fetches the extents, and takes a thread anyway
-        assert [file.pread(9, at) for at in (5 << 20, 1 << 20)] == [LARGE[at : at + 9] for at in (5 << 20, 1 << 20)]
-    with subprocess.Popen(["true"]) as child, open(pidfd_open(child.pid), "rb") as ended:
-        assert select.select([ended], [], [], DEADLINE_S)[0]
+        assert [file.pread(9, offset) for offset in (5 << 20, 1 << 20)] == [
+            LARGE[offset : offset + 9] for offset in (5 << 20, 1 << 20)
+        ]
+    with subprocess.Popen(["true"]) as child, open(pidfd_open(child.pid), "rb") as pidfd:
+        assert select.select([pidfd], [], [], DEADLINE_S)[0]
 
 
-def test_both_classes_have_the_same_documented_methods() -> None:
-    blocking, waiting = ({name for name in vars(one) if name[0] != "_"} for one in (keelfs.Volume, keelfs.AsyncVolume))
-    assert blocking == waiting - {"connect"}
+def test_volume_and_async_volume_have_the_same_documented_methods() -> None:
+    sync_methods, async_methods = (
+        {name for name in vars(volume_class) if name[0] != "_"} for volume_class in (keelfs.Volume, keelfs.AsyncVolume)
+    )
+    assert sync_methods == async_methods - {"connect"}
     reference = (Path(keelfs.__file__).parent.parent / "docs/reference/python.md").read_text()
-    assert [name for name in (*waiting - {"run"}, *Options.__annotations__) if f"`{name}" not in reference] == []
-    assert [name for name in blocking if not inspect.getdoc(getattr(keelfs.Volume, name))] == []
+    assert [name for name in (*async_methods - {"run"}, *Options.__annotations__) if f"`{name}" not in reference] == []
+    assert [name for name in sync_methods if not inspect.getdoc(getattr(keelfs.Volume, name))] == []
 
 
-def test_async_calls_from_several_loops(url: str, here: Path) -> None:
+def test_an_async_volume_can_be_used_from_successive_event_loops(url: str, here: Path) -> None:
     volume = keelfs.AsyncVolume(url)
 
     async def write() -> None:
@@ -419,13 +431,13 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
             cluster.freeze("n1")
             try:
                 calls = (volume.open("file", "r+b"), volume.open_unnamed(), volume.chmod("file", 0o600), volume.listdir())
-                tasks = [asyncio.ensure_future(one) for one in calls]
+                tasks = [asyncio.ensure_future(call) for call in calls]
                 await asyncio.sleep(0)
-                await volume.run(open_inodes)  # by now all have begun
+                await volume.run(open_inodes)  # by now all calls have started
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-                del task, tasks  # one may have been faster than the signal, and have a file
+                del task, tasks  # a call may have finished before the server froze, and still hold a file
                 await volume.run(open_inodes)
             finally:
                 cluster.thaw("n1")

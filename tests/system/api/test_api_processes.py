@@ -44,7 +44,7 @@ ROOT = User(0, 0)
 
 def processes_with_a_session(cluster: Cluster) -> set[int]:
     with cluster.admin() as admin:
-        clients = [one.client for one in admin.status().sessions]
+        clients = [session.client for session in admin.status().sessions]
     return {int(name.split()[-1].rstrip(")")) for name in clients if ": Python (" in name}
 
 
@@ -58,16 +58,16 @@ async def session_of(client: Client) -> int:
 
 
 def descriptors() -> list[str]:
-    found = []
+    targets = []
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(FileNotFoundError):
-            found.append(os.readlink(f"/proc/self/fd/{name}"))
-    return found
+            targets.append(os.readlink(f"/proc/self/fd/{name}"))
+    return targets
 
 
 @contextlib.contextmanager
 def busy(volume: keelfs.Volume) -> Iterator[None]:
-    """Other threads are inside calls."""
+    """Keep two other threads busy with calls on `volume` for the duration of the block."""
     stop = threading.Event()
 
     def work(name: str) -> None:
@@ -87,7 +87,9 @@ def busy(volume: keelfs.Volume) -> Iterator[None]:
 
 
 @pytest.mark.budget(quick_s=0, full_s=5)
-def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, budget: Budget) -> None:
+def test_forked_data_loader_workers_use_their_own_sessions(
+    cluster: Cluster, volume: keelfs.Volume, here: Path, budget: Budget
+) -> None:
     volume.write_bytes("samples", DATA)
     parents_socket, session = volume.run(socket_of), volume.run(session_of)
 
@@ -114,7 +116,7 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
 
 
 def test_a_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Volume) -> None:
-    """A forgotten gRPC channel waited for its thread there, and so blocked every call of the worker."""
+    """Regression: the finalizer of an inherited gRPC channel waited for a thread of the parent, and blocked every call."""
     volume.listdir()
     garbage = threading.Event()
     vars(garbage)["cycle"] = garbage
@@ -148,15 +150,15 @@ def test_a_forked_child_flushes_the_local_files_that_it_leaves_open(tmp_path: Pa
     assert (tmp_path / "log").read_text() == "in the buffer"
 
 
-@pytest.mark.parametrize("how", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
-def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, how: str) -> None:
-    kept: list[object] = []
+@pytest.mark.parametrize("scenario", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
+def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, scenario: str) -> None:
+    keep_alive: list[object] = []
 
     def work() -> None:
-        kept.append(file := volume.open("file", "wb"))
+        keep_alive.append(file := volume.open("file", "wb"))
         file.write(DATA)
-        if how == "with a thread pool":
-            kept.append(pool := ThreadPoolExecutor(1))
+        if scenario == "with a thread pool":
+            keep_alive.append(pool := ThreadPoolExecutor(1))
             pool.submit(int).result()
 
     def as_the_child_of_a_fork_server() -> None:
@@ -165,34 +167,34 @@ def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, he
         worker._bootstrap()  # type: ignore[attr-defined]  # noqa: SLF001
 
     worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
-    if how == "connected before it began":
+    if scenario == "connected before it began":
         importlib.import_module("multiprocessing.util")
         as_user(ROOT, as_the_child_of_a_fork_server)
     else:
-        (starter := threading.Thread(target=worker.start, daemon=how == "forked by a daemon thread")).start()
+        (starter := threading.Thread(target=worker.start, daemon=scenario == "forked by a daemon thread")).start()
         starter.join()
         worker.join(DEADLINE_S)
     assert (here / "file").read_bytes() == DATA
 
 
-def test_an_exit_does_not_wait_for_ever_to_flush_a_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_does_not_wait_forever_to_flush_a_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     class Stuck(io.BytesIO):
         def flush(self) -> None:
-            runner.runner().call(asyncio.Event().wait)  # as a write that needs a dead server
+            runner.runner().call(asyncio.Event().wait)  # like a write that waits for a dead server
 
     def leave() -> None:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(int(DEADLINE_S))
-        kept.append(Stuck())
-        runner.runner().track(kept[0], None)
+        keep_alive.append(Stuck())
+        runner.runner().track(keep_alive[0], None)
         runner.finish()
 
-    kept: list[Stuck] = []
+    keep_alive: list[Stuck] = []
     monkeypatch.setattr(runner, "_EXIT_S", 0.01)
     as_user(ROOT, leave)
 
 
-def test_an_exit_stores_files_when_python_starts_no_more_threads(volume: keelfs.Volume, here: Path) -> None:
+def test_exit_stores_open_files_even_if_no_thread_can_be_started(volume: keelfs.Volume, here: Path) -> None:
     def leave() -> None:
         (file := volume.open("file", "wb")).write(DATA)
         vars(concurrent.futures.thread)["_shutdown"] = True
@@ -227,8 +229,8 @@ def test_forked_workers_and_an_exit_lose_nothing_in_a_bucket(cluster: Cluster, m
         run = partial(subprocess.run, env=env, timeout=4 * DEADLINE_S, capture_output=True, check=False)
         assert run([sys.executable, "-m", "keelfs", "format", url, "--store", lake.url()]).returncode == 0
         for step in ("write", "read"):
-            done = run([sys.executable, "-c", program, url, tmp_path / step, step])
-            assert (done.returncode, done.stderr) == (0, b"")
+            process = run([sys.executable, "-c", program, url, tmp_path / step, step])
+            assert (process.returncode, process.stderr) == (0, b"")
 
 
 def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
@@ -245,8 +247,8 @@ def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, h
     assert (here / "file").read_bytes() == b"once"
 
 
-def test_what_has_returned_survives_an_immediate_exit(cluster: Cluster) -> None:
-    """Nobody changes the directory afterwards: that would wait for the dead process's lease."""
+def test_completed_calls_survive_an_abrupt_exit(cluster: Cluster) -> None:
+    """The test must not change the directory afterwards, because that would wait for the dead process's lease."""
 
     def work() -> None:
         volume.makedirs("a/b")
@@ -270,10 +272,10 @@ def test_a_pickled_volume_has_no_secret(cluster: Cluster, url: str, monkeypatch:
         assert (copy.url, copy.listdir(), copy.statvfs().f_flag) == (url, [], os.ST_RDONLY)
 
 
-def test_a_careless_program_ends_silently_and_loses_nothing(cluster: Cluster, url: str, here: Path) -> None:
+def test_a_program_that_closes_nothing_exits_cleanly_and_loses_no_data(cluster: Cluster, url: str, here: Path) -> None:
     command = [sys.executable, "-W", "error", careless_program.__file__, url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", ""), done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "done\n", ""), process.stderr
     assert (here / "unclosed").read_bytes() == DATA + b"in the buffer, at exit"
     assert (here / "late").read_bytes() == DATA
 
@@ -283,12 +285,12 @@ def test_ctrl_c_interrupts_a_call_that_waits(cluster: Cluster, volume: keelfs.Vo
         frames = sys._current_frames  # noqa: SLF001
         wait_for(lambda: frames()[main].f_code.co_name == "call", "the call to wait")
         signal.pthread_kill(main, signal.SIGINT)
-        # Python overlooks a signal that comes just before a thread blocks. Any later one makes it look again.
+        # Python misses a signal that arrives just before a thread blocks. Any later signal makes it check again.
         while not has_ended.wait(0.05):
             signal.pthread_kill(main, signal.SIGURG)
 
     main, has_ended, thread = threading.get_ident(), threading.Event(), threading.Thread(target=interrupt)
-    before = signal.signal(signal.SIGURG, lambda *_: None)
+    previous_handler = signal.signal(signal.SIGURG, lambda *_: None)
     cluster.freeze("n1")
     thread.start()
     try:
@@ -298,6 +300,6 @@ def test_ctrl_c_interrupts_a_call_that_waits(cluster: Cluster, volume: keelfs.Vo
         cluster.thaw("n1")
         has_ended.set()
         thread.join()
-        signal.signal(signal.SIGURG, before)
+        signal.signal(signal.SIGURG, previous_handler)
     volume.write_text("other", "text")
     assert volume.read_text("other") == "text"

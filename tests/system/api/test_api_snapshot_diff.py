@@ -11,7 +11,9 @@ from keelfs.cli.commands import snapshot
 
 
 @pytest.mark.full
-def test_a_diff_names_what_has_changed(volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_snapshot_diff_lists_added_modified_and_removed_paths(
+    volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]
+) -> None:
     volume.makedirs("data/deep/er")
     volume.mkdir("data/old")
     for name in ("deep/er/written", "deep/read", "old/f", "retyped"):
@@ -34,14 +36,14 @@ def test_a_diff_names_what_has_changed(volume: keelfs.Volume, capsys: pytest.Cap
         ("retyped", "removed", False),
         ("retyped", "added", True),
     ]
-    assert [tuple(one) for one in volume.diff_snapshot("data", "v1")] == expected
+    assert [tuple(difference) for difference in volume.diff_snapshot("data", "v1")] == expected
     volume.create_snapshot("data", "v2")
     volume.rmtree("data")
-    assert {one.change for one in volume.diff_snapshot("data", "v2")} == {"removed"}
+    assert {difference.change for difference in volume.diff_snapshot("data", "v2")} == {"removed"}
     with pytest.raises(FileNotFoundError):
         volume.diff_snapshot("data", "v1", "v3")
 
     snapshot.diff(f"{volume.url}/data", "v1", "v2", as_json=True)
-    assert [tuple(one.values()) for one in json.loads(capsys.readouterr().out)] == expected
+    assert [tuple(difference.values()) for difference in json.loads(capsys.readouterr().out)] == expected
     snapshot.diff(f"{volume.url}/data", "v2", "v1")
     assert "- new/\n- new/f\n+ old/\n" in capsys.readouterr().out

@@ -17,12 +17,12 @@ from keelfs.client import snapshot_restore
 
 
 def state(volume: keelfs.Volume, path: str) -> object:
-    found = volume.lstat(path)
-    if stat.S_ISLNK(found.st_mode):
+    info = volume.lstat(path)
+    if stat.S_ISLNK(info.st_mode):
         return volume.readlink(path)
-    names = volume.listdir(path) if stat.S_ISDIR(found.st_mode) else None
+    names = volume.listdir(path) if stat.S_ISDIR(info.st_mode) else None
     contents = volume.read_bytes(path) if names is None else {name: state(volume, f"{path}/{name}") for name in names}
-    return found.st_mode, found.st_nlink, found.st_mtime_ns, volume.listxattr(path), contents
+    return info.st_mode, info.st_nlink, info.st_mtime_ns, volume.listxattr(path), contents
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     volume.link("data/changed", "data/linked")
     volume.write_text("data/kind", "a file")
     volume.create_snapshot("data", "v2")
-    before, kept = state(volume, "data"), [volume.stat(path).st_ino for path in ("data", "data/same")]
+    before, inodes = state(volume, "data"), [volume.stat(path).st_ino for path in ("data", "data/same")]
     assert volume.restore_snapshot("data", "v2") == (0, 0, "", ())
 
     volume.write_text("data/changed", "today")
@@ -55,16 +55,16 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     with pytest.raises(NotADirectoryError):
         volume.restore_snapshot("data", "v2", ["sub/deep/file"])
 
-    done = volume.restore_snapshot("data", "v2")
-    assert (done[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
-    assert [volume.stat(path).st_ino for path in ("data", "data/same")] == kept
+    report = volume.restore_snapshot("data", "v2")
+    assert (report[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
+    assert [volume.stat(path).st_ino for path in ("data", "data/same")] == inodes
     assert volume.snapshots("data")[-1].period == "before-restore"  # so it expires
-    assert "may admit more users" in done.warnings[0]
-    volume.restore_snapshot("data", done.undo)
+    assert "may admit more users" in report.warnings[0]
+    volume.restore_snapshot("data", report.undo)
     assert state(volume, "data") == today
 
 
-def test_files_and_removed_directories_come_back(
+def test_single_files_and_removed_directories_can_be_restored(
     volume: keelfs.Volume, then: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = f"{volume.url}/data"
@@ -86,7 +86,7 @@ def test_files_and_removed_directories_come_back(
     assert state(volume, "data") == then
 
 
-def test_a_restore_spares_what_is_written_meanwhile_and_removes_what_a_crash_left(
+def test_a_restore_keeps_concurrent_writes_and_cleans_up_after_a_crash(
     volume: keelfs.Volume, then: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tree = snapshot_restore._Tree  # noqa: SLF001
@@ -101,12 +101,12 @@ def test_a_restore_spares_what_is_written_meanwhile_and_removes_what_a_crash_lef
         return await clone(*arguments)  # type: ignore[arg-type]
 
     volume.write_text("data/changed", "today")
-    for fault, number, left in ((write, errno.EBUSY, 0), (crash, errno.EIO, 1)):
+    for fault, expected_errno, leftovers in ((write, errno.EBUSY, 0), (crash, errno.EIO, 1)):
         monkeypatch.setattr(tree, "clone", fault)
         with pytest.raises(OSError, match="before-restore-") as failed:
             volume.restore_snapshot("data", "v1")
         staged = [name for name in volume.listdir("data") if os.fsencode(name).startswith(snapshot_restore.STAGED)]
-        assert (failed.value.errno, len(staged), volume.read_text("data/changed")) == (number, left, "meanwhile")
+        assert (failed.value.errno, len(staged), volume.read_text("data/changed")) == (expected_errno, leftovers, "meanwhile")
     monkeypatch.undo()
     volume.restore_snapshot("data", "v1", ["changed"])
     assert volume.restore_snapshot("data", "v1").removed == 0

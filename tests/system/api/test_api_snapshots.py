@@ -27,35 +27,36 @@ def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     with pytest.raises(FileExistsError):
         volume.create_snapshot("data", "v2")
     snapshot.hold(data, "v1", "job")
-    assert [(one.name, one.files, one.holds, one.former_path) for one in volume.snapshots("data")] == [
+    assert [(info.name, info.files, info.holds, info.former_path) for info in volume.snapshots("data")] == [
         ("v1", 1, ("job",), ""),
         ("v2", 1, (), ""),
     ]
 
     volume.rmtree("data")
-    with pytest.raises(ClientError, match="job") as held:
+    with pytest.raises(ClientError, match="job") as raised:
         snapshot.delete(data, "v1")
-    assert held.value.errno == errno.EBUSY
+    assert raised.value.errno == errno.EBUSY
     with pytest.raises(ClientError, match="no hold keep; its holds: job"):
         snapshot.release(data, "v1")
+    url = VolumeUrl.parse(f"{data}@v9")
     with pytest.raises(ClientError, match="keelfs snapshot list"):
-        asyncio.run(
-            MetaClient.connect(url := VolumeUrl.parse(f"{data}@v9"), "test", access=settings_for(data).access(url.addresses))
-        )
+        asyncio.run(MetaClient.connect(url, "test", access=settings_for(data).access(url.addresses)))
     snapshot.release(data, "v1", "job")
     volume.release_snapshot("data", "v1", "job")
     volume.delete_snapshot("data", "v1")
     capsys.readouterr()
     snapshot.list_snapshots(volume.url, as_json=True)
-    (left,) = json.loads(capsys.readouterr().out)
-    assert (left["name"], left["frees"], left["former_path"].rpartition("/")[2]) == ("v2", 100, "data")
+    (remaining,) = json.loads(capsys.readouterr().out)
+    assert (remaining["name"], remaining["frees"], remaining["former_path"].rpartition("/")[2]) == ("v2", 100, "data")
     snapshot.list_snapshots(data)
     assert "v2" in capsys.readouterr().out
     snapshot.delete(data, "v2")
     assert volume.snapshots() == []
 
 
-def test_a_schedule_is_replaced_shown_and_ended(volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_snapshot_schedule_can_be_shown_replaced_and_turned_off(
+    volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]
+) -> None:
     data = f"{volume.url}/data"
     volume.mkdir("data")
     volume.schedule_snapshots("data", hourly=24, weekly=4)
@@ -67,5 +68,5 @@ def test_a_schedule_is_replaced_shown_and_ended(volume: keelfs.Volume, capsys: p
     assert volume.snapshot_schedule("data") == {"hourly": 0, "daily": 7, "weekly": 0}
     snapshot.schedule(data, off=True)
     assert not any(volume.snapshot_schedule("data").values())
-    for each in volume.snapshots("data"):  # the leader may have had a round meanwhile
-        volume.delete_snapshot("data", each.name)
+    for scheduled in volume.snapshots("data"):  # the schedule may have created snapshots meanwhile
+        volume.delete_snapshot("data", scheduled.name)

@@ -1,4 +1,4 @@
-"""A cluster of `keelfs up` and what tests do to it, through the command line."""
+"""A cluster that is started with `keelfs up` and controlled through the command line."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.waiting import wait_for
 
 
 class LocalCluster:
-    """All of it lies in `home`."""
+    """A `keelfs up` cluster whose data, logs and mountpoint are all in `home`."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -29,46 +29,46 @@ class LocalCluster:
         }
 
     def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """A command that is to reach this cluster."""
+        """Run a keelfs command with this cluster's configuration, and assert that it does not crash."""
         env = self.env if (self.directory / "keelfs.toml").exists() else {**self.env, "KEELFS_CONFIG": ""}
-        done = keelfs(*arguments, env=env, check=False)
-        assert "Traceback" not in done.stderr, done.stderr
-        assert "this is a bug" not in done.stderr, done.stderr
-        return done
+        process = keelfs(*arguments, env=env, check=False)
+        assert "Traceback" not in process.stderr, process.stderr
+        assert "this is a bug" not in process.stderr, process.stderr
+        return process
 
     def ok(self, *arguments: object) -> str:
-        """What a command that must succeed writes to stdout."""
-        done = self.run(*arguments)
-        assert done.returncode == 0, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}{self.logs()}"
-        return done.stdout
+        """Run a command that must succeed, and return its stdout."""
+        process = self.run(*arguments)
+        assert process.returncode == 0, f"{arguments}: exit {process.returncode}\n{process.stdout}{process.stderr}{self.logs()}"
+        return process.stdout
 
-    def refused(self, code: int, says: str, *arguments: object) -> None:
-        """A command that must fail, with this exit code and word."""
-        done = self.run(*arguments)
-        message = " ".join(done.stderr.split())
-        assert done.returncode == code, f"{arguments}: exit {done.returncode}\n{message}"
-        assert says in message
+    def refused(self, code: int, expected: str, *arguments: object) -> None:
+        """Run a command that must fail with the exit code `code` and with `expected` in its error message."""
+        process = self.run(*arguments)
+        message = " ".join(process.stderr.split())
+        assert process.returncode == code, f"{arguments}: exit {process.returncode}\n{message}"
+        assert expected in message
 
     def json(self, *arguments: object) -> Any:
         return json.loads(self.run(*arguments, "--json").stdout)
 
     def up(self, count: int, *options: object) -> str:
-        """Started in the background; its URL."""
+        """Start a cluster of `count` nodes in the background, and return its URL."""
         return self.ok("up", "-d", "--nodes", count, self.directory, *options).strip()
 
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = self.json("status")
-        return found
+        status: dict[str, Any] = self.json("status")
+        return status
 
     def health(self) -> int:
-        """The exit code."""
+        """Return the exit code of `keelfs status --check`."""
         return self.run("status", "--check").returncode
 
     def await_health(self, code: int) -> None:
         wait_for(lambda: self.health() == code, f"health {code}")
 
     def leader(self) -> str:
-        """Its name; waits for one."""
+        """Wait for a leader, and return its name."""
         wait_for(lambda: self.status()["leader"], "a leader")
         return str(self.status()["leader"])
 
@@ -76,7 +76,7 @@ class LocalCluster:
         return self.directory / name
 
     def kill(self, name: str) -> None:
-        """SIGKILL for one node."""
+        """Kill a node with SIGKILL, and wait for it to exit."""
         pid = self.pid(name)
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
@@ -92,7 +92,7 @@ class LocalCluster:
         return "".join(f"\n--- {path}\n{path.read_text()[-1500:]}" for path in sorted(self.home.rglob("*.log")))
 
     def end(self) -> None:
-        """Nothing is left, whatever happened."""
+        """Unmount, and kill all of the cluster's processes, whatever state they are in."""
         subprocess.run(["umount", "-l", self.mountpoint], check=False, capture_output=True)
         locks = [self.directory / "up.lock", *self.home.rglob("keelfs.lock")]
         for lock in locks:

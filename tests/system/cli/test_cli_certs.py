@@ -25,9 +25,9 @@ CERTIFICATE = {
 }
 
 
-def test_one_command_makes_all_and_they_work(tmp_path: Path) -> None:
+def test_certs_make_creates_a_ca_and_usable_node_and_client_certificates(tmp_path: Path) -> None:
     directory = tmp_path / "pki"
-    done = keelfs(
+    process = keelfs(
         "cluster",
         "certs",
         "make",
@@ -40,8 +40,8 @@ def test_one_command_makes_all_and_they_work(tmp_path: Path) -> None:
         "admin, ops",
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout == ""
+    assert process.returncode == 0, process.stderr
+    assert process.stdout == ""
     assert sorted(os.listdir(directory)) == sorted(
         f"{n}.{e}" for n in ("ca", "n1", "n2", "admin", "ops") for e in ("crt", "key")
     )
@@ -52,42 +52,42 @@ def test_one_command_makes_all_and_they_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_step_by_step(tmp_path: Path) -> None:
+def test_certs_init_node_and_client_each_create_a_valid_certificate(tmp_path: Path) -> None:
     for arguments in (
         ("init", tmp_path),
         ("node", "n1", "--dir", tmp_path, "--host", "10.0.0.1", "--host", "n1.example.org", "--days", 30),
         ("client", "ops", "--dir", tmp_path),
     ):
-        done = keelfs("cluster", "certs", *arguments, check=False)
-        assert done.returncode == 0, done.stderr
-        assert "made " in done.stderr
-    shown = json.loads(keelfs("cluster", "certs", "show", tmp_path, "--json", check=False).stdout)
-    for one in shown:
-        assert {key: type(value) for key, value in one.items()} == CERTIFICATE
-    assert [(one["kind"], one["hosts"], one["valid"]) for one in shown] == [
+        process = keelfs("cluster", "certs", *arguments, check=False)
+        assert process.returncode == 0, process.stderr
+        assert "made " in process.stderr
+    certificates = json.loads(keelfs("cluster", "certs", "show", tmp_path, "--json", check=False).stdout)
+    for certificate in certificates:
+        assert {key: type(value) for key, value in certificate.items()} == CERTIFICATE
+    assert [(certificate["kind"], certificate["hosts"], certificate["valid"]) for certificate in certificates] == [
         ("ca", [], True),
         ("node", ["n1.example.org", "10.0.0.1"], True),
         ("client", [], True),
     ]
-    node = next(one for one in shown if one["kind"] == "node")
+    node = next(certificate for certificate in certificates if certificate["kind"] == "node")
     assert abs(node["not_after_ns"] / 1e9 - time.time() - 30 * 86400) < 600
 
 
-def test_show_is_for_people_too(tmp_path: Path) -> None:
+def test_certs_show_prints_a_readable_table(tmp_path: Path) -> None:
     assert keelfs("cluster", "certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
-    done = keelfs("cluster", "certs", "show", tmp_path, check=False)
-    assert done.returncode == 0
-    assert done.stderr == ""
-    rows = {line.split()[0]: line for line in done.stdout.splitlines() if line.strip()}
+    process = keelfs("cluster", "certs", "show", tmp_path, check=False)
+    assert process.returncode == 0
+    assert process.stderr == ""
+    rows = {line.split()[0]: line for line in process.stdout.splitlines() if line.strip()}
     assert {"file", "ca.crt", "n1.crt", "admin.crt"} <= set(rows)
     assert "node" in rows["n1.crt"]
     assert "days left" in rows["n1.crt"]
 
 
-def test_what_is_refused_says_why_and_changes_nothing(tmp_path: Path) -> None:
+def test_a_refused_certs_command_explains_why_and_changes_no_file(tmp_path: Path) -> None:
     assert keelfs("cluster", "certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    for code, says, arguments in (
+    for code, expected, arguments in (
         (1, "is not overwritten", ("make", tmp_path)),
         (1, "is not overwritten", ("init", tmp_path)),
         (1, "is not overwritten", ("client", "n1", "--dir", tmp_path)),
@@ -101,9 +101,9 @@ def test_what_is_refused_says_why_and_changes_nothing(tmp_path: Path) -> None:
         (2, "Missing option '--host'", ("node", "n2", "--dir", tmp_path)),
         (2, "--days", ("client", "x", "--dir", tmp_path, "--days", 0)),
     ):
-        done = keelfs("cluster", "certs", *arguments, check=False)
-        assert (done.returncode, done.stdout) == (code, ""), done.stderr
-        assert says in " ".join(done.stderr.replace("│", " ").split())
-        assert "Traceback" not in done.stderr
-        assert "PRIVATE" not in done.stderr
+        process = keelfs("cluster", "certs", *arguments, check=False)
+        assert (process.returncode, process.stdout) == (code, ""), process.stderr
+        assert expected in " ".join(process.stderr.replace("│", " ").split())
+        assert "Traceback" not in process.stderr
+        assert "PRIVATE" not in process.stderr
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before

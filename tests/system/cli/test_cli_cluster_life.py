@@ -1,4 +1,4 @@
-"""How clusters begin and end: `up --nodes` in the foreground and again, restarts, and a single node that becomes three."""
+"""The life cycle of a cluster: `up --nodes`, restarts, `down`, and growing from one node to three."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.system.cli.local_cluster import LocalCluster
 
 @pytest.fixture
 def one(home: Path) -> Iterator[LocalCluster]:
-    made = LocalCluster(home)
+    cluster = LocalCluster(home)
     try:
-        yield made
+        yield cluster
     finally:
-        made.end()
+        cluster.end()
 
 
 @pytest.mark.full
-def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
+def test_a_foreground_up_restarts_nodes_stops_at_ctrl_c_and_can_be_rerun(one: LocalCluster) -> None:
     (one.home / "started").touch()
     with open(one.home / "started", "wb") as log:
         up = subprocess.Popen(
@@ -39,27 +39,27 @@ def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
             env=one.env | {"KEELFS_CONFIG": ""},
         )
 
-    def told() -> str:
+    def output() -> str:
         return (one.home / "started").read_text()
 
-    wait_for(lambda: "keel://" in told() or up.poll() is not None, "the word that it runs")
+    wait_for(lambda: "keel://" in output() or up.poll() is not None, "the word that it runs")
     one.await_health(0)
     first = one.pid("n1")
     one.kill("n1")
-    wait_for(lambda: "n1 runs again" in told(), "the restart")
+    wait_for(lambda: "n1 has restarted" in output(), "the restart")
     assert one.pid("n1") not in (first, None)
     one.await_health(0)
     up.send_signal(signal.SIGINT)
     assert up.wait(DEADLINE_S) == 130
     assert one.pid("n1") is None
-    assert "Traceback" not in told()
-    url = told().split("keel://", 1)[1].split()[0]
+    assert "Traceback" not in output()
+    url = output().split("keel://", 1)[1].split()[0]
     assert one.up(3) == f"keel://{url}"
     one.ok("down", one.directory)
     assert one.pid("n1") is None
 
 
-def test_down_ends_the_processes_of_a_killed_up(one: LocalCluster) -> None:
+def test_down_stops_the_nodes_left_by_a_killed_up(one: LocalCluster) -> None:
     metrics = f"127.0.0.1:{free_ports(1, 3)[0]}"
     one.up(3, "--metrics", metrics)
     assert scrape_at(metrics)("keelfs_build_info", name="n1") == 1
@@ -99,12 +99,12 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
 
     one.ok(*init)
     one.ok("server", "-d", "--data", data[0])
-    for name, where, at in (("n2", data[1], address[1]), ("n3", data[2], address[2])):
-        one.ok("cluster", "add", url, "--data", where, "--name", name, "--listen", at)
-        one.ok("server", "-d", "--data", where)
+    for name, data_dir, listen in (("n2", data[1], address[1]), ("n3", data[2], address[2])):
+        one.ok("cluster", "add", url, "--data", data_dir, "--name", name, "--listen", listen)
+        one.ok("server", "-d", "--data", data_dir)
         one.ok("cluster", "promote", name, url)
-    found = json.loads(one.ok("status", url, "--json"))
-    assert [(node["name"], node["voter"]) for node in found["nodes"]] == [("n1", True), ("n2", True), ("n3", True)]
+    status = json.loads(one.ok("status", url, "--json"))
+    assert [(node["name"], node["voter"]) for node in status["nodes"]] == [("n1", True), ("n2", True), ("n3", True)]
     assert json.loads(one.ok("cluster", "verify", url, "--json"))["complete"]
 
     os.kill(int((data[0] / "state" / "keelfs.lock").read_text()), signal.SIGKILL)
@@ -115,8 +115,8 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
 
 
 @pytest.mark.full
-def test_an_interrupted_up_is_completed(one: LocalCluster) -> None:
-    """Killed when one node is there and the others are not."""
+def test_a_second_up_completes_an_interrupted_setup(one: LocalCluster) -> None:
+    """The first `up` is killed after it has started only the first node."""
     up = subprocess.Popen(
         [sys.executable, "-m", "keelfs", "up", "--nodes", "3", one.directory],
         stdin=subprocess.DEVNULL,
@@ -127,7 +127,7 @@ def test_an_interrupted_up_is_completed(one: LocalCluster) -> None:
     wait_for(lambda: one.pid("n1") is not None, "the first node")
     up.kill()
     up.wait()
-    one.run("down", one.directory)  # the node may have ended already: nobody listens to its word that it is ready
+    one.run("down", one.directory)  # the node may have exited already, because `up` cannot get its ready message
     wait_for(lambda: one.pid("n1") is None, "its end")
     one.up(3)
     one.await_health(0)

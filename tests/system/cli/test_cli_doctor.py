@@ -30,8 +30,8 @@ from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3
 from tests.kit.waiting import wait_for
 
-#: Their warnings depend on the machine that runs the tests, and on its load.
-OF_THE_MACHINE = {
+#: Checks whose warnings depend on the machine that runs the tests, and on its load.
+MACHINE_DEPENDENT = {
     "fuse-features",
     "python",
     "memory",
@@ -43,42 +43,47 @@ OF_THE_MACHINE = {
     "ports",
     "hints",
 }
-PATIENT = ("--timeout", "30s")
+LONG_TIMEOUT = ("--timeout", "30s")
 
 
 class Report:
-    """The answer of one run."""
+    """The exit code and the findings of one run of `keelfs doctor --json`."""
 
-    def __init__(self, done: subprocess.CompletedProcess[str]) -> None:
-        assert done.stdout, done.stderr
-        self.code = done.returncode
-        self.findings = json.loads(done.stdout)["findings"]
-        assert "bug in KeelFS" not in done.stdout, self
+    def __init__(self, process: subprocess.CompletedProcess[str]) -> None:
+        assert process.stdout, process.stderr
+        self.code = process.returncode
+        self.findings = json.loads(process.stdout)["findings"]
+        assert "bug in KeelFS" not in process.stdout, self
 
     def checks(self, status: str) -> set[str]:
-        return {one["check"] for one in self.findings if one["status"] == status}
+        return {finding["check"] for finding in self.findings if finding["status"] == status}
 
     def says(self, check: str, status: str) -> str:
-        found = (one for one in self.findings if (one["check"], one["status"]) == (check, status))
-        return "\n".join(f"{one['subject']}: {one['text']} -> {one['advice']}" for one in found)
+        """Return the findings with this check and status as text, one per line."""
+        matching = (finding for finding in self.findings if (finding["check"], finding["status"]) == (check, status))
+        return "\n".join(f"{finding['subject']}: {finding['text']} -> {finding['advice']}" for finding in matching)
 
     def __repr__(self) -> str:
-        return "\n".join(str(one) for one in self.findings if one["status"] != "ok")
+        return "\n".join(str(finding) for finding in self.findings if finding["status"] != "ok")
 
 
-def doctor(*words: object, **how) -> Report:
-    return Report(keelfs("doctor", "--json", *PATIENT, *words, check=False, **how))
+def doctor(*words: object, **run_options) -> Report:
+    return Report(keelfs("doctor", "--json", *LONG_TIMEOUT, *words, check=False, **run_options))
 
 
-def hasty(target: object, check: str, words: str, **how) -> Report:
-    """For a fault that uses up the time limit. On a busy machine other probes may do so too, so this tries again."""
+def wait_for_problem(target: object, check: str, expected: str, **run_options) -> Report:
+    """Run doctor with a short timeout until `check` reports a problem that contains `expected`, and return that report.
+
+    This is for faults that make a probe time out. On a busy machine other probes may time out too, so each retry gets a longer
+    timeout.
+    """
     reports = []
 
     def is_found() -> bool:
-        reports.append(doctor(target, "--timeout", f"{0.5 * (len(reports) + 1)}s", **how))
-        return words in reports[-1].says(check, "problem")
+        reports.append(doctor(target, "--timeout", f"{0.5 * (len(reports) + 1)}s", **run_options))
+        return expected in reports[-1].says(check, "problem")
 
-    wait_for(is_found, f"{check}: {words}")
+    wait_for(is_found, f"{check}: {expected}")
     return reports[-1]
 
 
@@ -98,24 +103,24 @@ def three(shared):
 
 
 def client(cluster: Cluster, name: str, *grant: object, days: int = 100) -> tuple[object, ...]:
-    """The options of a new client with this grant."""
+    """Create a client certificate with this grant, and return the command-line options that use it."""
     cert = make_client(cluster.plan.certs, name, days=days)
     cluster.keelfs("grant", "add", name, *grant)
     return "--tls-ca", cert.with_name("ca.crt"), "--tls-cert", cert, "--tls-key", cert.with_suffix(".key")
 
 
 def refusals(cluster: Cluster) -> list[dict[str, int]]:
-    found = []
+    per_node = []
     for name in cluster.nodes:
         with cluster.admin(name) as node:
-            found.append(dict(node.status().refusals))
-    return found
+            per_node.append(dict(node.status().refusals))
+    return per_node
 
 
 @pytest.mark.full
-def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
+def test_doctor_passes_a_healthy_mount_and_leaves_nothing_behind(three, tmp_path):
     report = doctor(three.mountpoint / "team", env=three.env | {"TMPDIR": str(tmp_path)})
-    assert (report.code, report.checks("problem"), report.checks("warning") - OF_THE_MACHINE) == (0, set(), set()), report
+    assert (report.code, report.checks("problem"), report.checks("warning") - MACHINE_DEPENDENT) == (0, set(), set()), report
     expected = (
         "fuse alive connected unstored mount-version descriptors certificate key grants health session mtu versions store"
     )
@@ -127,33 +132,33 @@ def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
     assert str(tmp_path) not in run("cat", "/proc/self/mountinfo")
     assert not list(tmp_path.iterdir())
     with three.admin(three.leader()) as leader:
-        assert not [one for one in leader.status().sessions if "doctor" in one.client]
+        assert not [session for session in leader.status().sessions if "doctor" in session.client]
 
 
 @pytest.mark.full
-def test_gc_and_fsck_ignore_a_probe_object_that_stays_behind(three):
-    left = three.home / "objects/probe-0123456789abcdef"
-    left.write_bytes(b"KeelFS was here")
+def test_gc_and_fsck_ignore_a_leftover_probe_object(three):
+    leftover = three.home / "objects/probe-0123456789abcdef"
+    leftover.write_bytes(b"KeelFS was here")
     try:
         assert "probe-" not in three.keelfs("gc", three.url, "--json").stdout + three.keelfs("fsck", three.url).stdout
     finally:
-        left.unlink()
+        leftover.unlink()
 
 
-def test_directories_and_this_machine_lead_to_servers_and_mounts(three):
-    lines = keelfs("doctor", three.data("n2"), *PATIENT).stdout.splitlines()
-    assert f"  ok       server          {three.data('n2')}: process {three.nodes['n2'].pid} runs" in lines
+def test_doctor_finds_servers_and_mounts_from_a_directory_or_without_a_target(three):
+    lines = keelfs("doctor", three.data("n2"), *LONG_TIMEOUT).stdout.splitlines()
+    assert f"  ok       server          {three.data('n2')}: process {three.nodes['n2'].pid} is running" in lines
     assert {"machine", "mount", "credentials", "cluster", "store"} <= set(lines)
     assert lines[-1].startswith("no problems, ")
-    here = scope_of("", "")  # a whole run would probe the mounts of other tests
-    assert {three.data(name) for name in three.nodes} <= {one.path for one in here.directories}
-    assert three.mountpoint in {one.mountpoint for one in here.mounts}
+    scope = scope_of("", "")  # a whole run would probe the mounts of other tests
+    assert {three.data(name) for name in three.nodes} <= {directory.path for directory in scope.directories}
+    assert three.mountpoint in {mount.mountpoint for mount in scope.mounts}
     wrong = keelfs("doctor", three.plan.certs, check=False)
     assert (wrong.returncode, "is neither on a KeelFS mount" in wrong.stderr) == (2, True)
 
 
 @pytest.mark.full
-def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
+def test_doctor_runs_only_the_checks_that_the_callers_role_permits(three, tmp_path):
     url, before = f"{three.url}/team", refusals(three)
     tenant = client(three, "team", url, "--mode", "read-only", days=3)
     keelfs("token", "create", url, "--mode", "read-only", "--out", tmp_path / "token", *tenant)
@@ -172,19 +177,19 @@ def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
 
 
 @pytest.mark.full
-def test_a_mount_whose_token_this_command_lacks_is_no_problem(three, monkeypatch):
+def test_doctor_skips_the_checks_that_need_a_token_it_does_not_have(three, monkeypatch):
     token = keelfs("token", "create", three.url, env=three.env).stdout.strip()
-    without = {"KEELFS_TLS_CA": three.env["KEELFS_TLS_CA"], **os.environ}
-    monkeypatch.setattr(three, "env", without | {"KEELFS_TOKEN": token})
+    env_without_token = {"KEELFS_TLS_CA": three.env["KEELFS_TLS_CA"], **os.environ}
+    monkeypatch.setattr(three, "env", env_without_token | {"KEELFS_TOKEN": token})
     path = three.mount("with-token")
-    report = doctor(path, env=without)
+    report = doctor(path, env=env_without_token)
     three.unmount("with-token")
     assert (report.code, report.checks("skipped") - {"space"}) == (0, {"token", "health", "store"}), report
 
 
 @pytest.mark.full
 @pytest.mark.leases
-def test_it_recalls_no_lease(three):
+def test_doctor_recalls_no_lease(three):
     def leases() -> tuple[int, int]:
         with three.admin(three.leader()) as leader:
             status = leader.status()
@@ -193,42 +198,42 @@ def test_it_recalls_no_lease(three):
     os.makedirs(three.mountpoint / "own/below")
     (three.mountpoint / "own/below/file").touch()
     subprocess.run(["sync", three.mountpoint], check=True)
-    held, recalled = leases()
+    leased, recalled = leases()
     assert "session" in doctor(f"{three.url}/own/below").checks("ok")
     assert "alive" in doctor(three.mountpoint).checks("ok")
-    assert held
+    assert leased
     assert leases()[1] == recalled
 
 
 @pytest.mark.full
-def test_a_frozen_and_then_killed_mount(three):
+def test_doctor_reports_a_frozen_mount_and_a_dead_mount(three):
     path = three.mount("other")
     process = three.mounts["other"]
-    process.tell(signal.SIGSTOP)
+    process.send_signal(signal.SIGSTOP)
     wait_for(lambda: process.stopped)
     try:
-        hasty(path, "alive", f"kill -CONT {process.pid}")
+        wait_for_problem(path, "alive", f"kill -CONT {process.pid}")
     finally:
         process.kill()
     report = doctor(path)
     assert (report.code, report.checks("problem")) == (3, {"alive"}), report
-    assert f"is dead: its process has ended -> mount it again, with its previous options: keelfs umount {path}" in report.says(
+    assert f"is dead: its process has exited -> mount it again, with its previous options: keelfs umount {path}" in report.says(
         "alive", "problem"
     )
     three.kill_mount("other")
 
 
-def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
-    """The kernel lets no signal end a request that the file system has read and not answered."""
+def test_doctor_exits_even_if_a_probe_cannot_be_killed(home):
+    """No signal can interrupt a request that the FUSE server has read but not answered."""
     require("fuse")
     mounted = kernel_mount.mount(home, kernel_mount.MountOptions(fsname="keel://127.0.0.1:1/v"))
     unique = protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[2]
     body = protocol.INIT_OUT.pack(7, 31, 0, 0, 1, 1, 4096, 1, 1, 0, 0, 0)
     os.write(mounted.fd, protocol.OUT_HEADER.pack(protocol.OUT_HEADER.size + len(body), 0, unique) + body)
-    opcodes, done = [], threading.Event()
+    opcodes, stop = [], threading.Event()
 
     def swallow() -> None:
-        while not done.is_set():
+        while not stop.is_set():
             if select.select([mounted.fd], [], [], 0.01)[0]:
                 opcodes.append(protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[1])
 
@@ -239,7 +244,7 @@ def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
         report = Report(subprocess.run(words, capture_output=True, text=True, check=False, timeout=120))  # through pipes
         wait_for(lambda: protocol.Opcode.STATFS in opcodes)
     finally:
-        done.set()
+        stop.set()
         thread.join()
         mounted.close()
         mounted.unmount()
@@ -247,16 +252,16 @@ def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
     assert (report.code, "health" in report.checks("problem")) == (11, True), report
 
 
-def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
+def test_doctor_reports_a_low_limit_lost_store_exposed_key_and_expiring_cert(three):
     pid, objects, certs = three.mounts["mnt"].pid, three.home / "objects", three.plan.certs
-    with contextlib.ExitStack() as mend:
+    with contextlib.ExitStack() as cleanup:
         limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-        mend.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
+        cleanup.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
         resource.prlimit(pid, resource.RLIMIT_NOFILE, (300, limits[1]))
-        mend.callback(objects.rename(three.home / "away").rename, objects)
-        mend.callback((certs / "admin.key").chmod, 0o600)
+        cleanup.callback(objects.rename(three.home / "away").rename, objects)
+        cleanup.callback((certs / "admin.key").chmod, 0o600)
         (certs / "admin.key").chmod(0o644)
-        mend.callback(renew, certs / "n3.crt")
+        cleanup.callback(renew, certs / "n3.crt")
         renew(certs / "n3.crt", days=2)
         report = doctor(three.home)
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"store", "key", "health"}), report
@@ -266,15 +271,15 @@ def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("means", ["jepsen", "faketime"])
-def test_a_skewed_clock(three, tmp_path, means):
-    if means == "jepsen":
+@pytest.mark.parametrize("tool", ["jepsen", "faketime"])
+def test_doctor_reports_a_skewed_clock(three, tmp_path, tool):
+    if tool == "jepsen":
         Clock(tmp_path / "clock").set(3600, 1)
         start = [sys.executable, "-m", "jepsen.clock", tmp_path / "clock"]
     else:
         require("faketime")
         start = ["faketime", "-m", "-f", "+1h", sys.executable, "-m"]
-    words = [*start, "keelfs", "doctor", three.url, "--json", *PATIENT]
+    words = [*start, "keelfs", "doctor", three.url, "--json", *LONG_TIMEOUT]
     env = three.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     report = Report(subprocess.run(words, capture_output=True, text=True, check=False, env=env, timeout=120))
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"clock"}), report
@@ -282,7 +287,7 @@ def test_a_skewed_clock(three, tmp_path, means):
 
 
 @pytest.mark.full
-def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
+def test_a_support_bundle_contains_node_and_mount_states_but_no_secret(three, tmp_path):
     token = keelfs("token", "create", three.url, "--grant", "admin", env=three.env).stdout.strip()
     keys = [line for key in three.plan.certs.glob("*.key") for line in key.read_text().splitlines()[1:-1]]
     variables = {"AWS_SECRET_ACCESS_KEY": "shapeless-1", "AWS_SESSION_TOKEN": "shapeless-2", "DB_PASSWORD": "shapeless-3"}
@@ -298,14 +303,14 @@ def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
     env = three.env | variables | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "UNLISTED": "shapeless-7"}
     env |= {"AWS_SHARED_CREDENTIALS_FILE": f"{tmp_path}/aws", "KEELFS_CONFIG": f"{tmp_path}/keelfs.toml"}
     env |= {"https_proxy": "http://bob:shapeless-6@proxy.example.org"}
-    done = keelfs("doctor", three.home, "--bundle", tmp_path / "bundle.tar.gz", *PATIENT, env=env, check=False)
-    assert "It does contain names" in done.stderr
+    process = keelfs("doctor", three.home, "--bundle", tmp_path / "bundle.tar.gz", *LONG_TIMEOUT, env=env, check=False)
+    assert "It does contain names" in process.stderr
     with tarfile.open(tmp_path / "bundle.tar.gz") as archive:
-        files = {one.name.removeprefix("keelfs-doctor/"): archive.extractfile(one).read().decode() for one in archive}
+        files = {member.name.removeprefix("keelfs-doctor/"): archive.extractfile(member).read().decode() for member in archive}
     for secret in (*(secret for secret, _ in PLANTED), *token.split("."), token[:60], *keys, "shapeless"):
         assert not [name for name, text in files.items() if secret in text], secret
     documents = {name.removesuffix(".json"): json.loads(text) for name, text in files.items() if name.endswith(".json")}
-    assert {one["name"] for one in documents["manifest"]["files"]} == files.keys() - {"manifest.json"}
+    assert {entry["name"] for entry in documents["manifest"]["files"]} == files.keys() - {"manifest.json"}
     assert documents["manifest"]["missing"] == {}
     assert documents["settings"]["environment"]["https_proxy"] == "http://[redacted]@proxy.example.org"
     assert documents["states/mount-1"]["mountpoint"] == str(three.mountpoint)
@@ -315,7 +320,7 @@ def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
 
 
 @pytest.mark.full
-def test_a_dead_node_and_then_no_majority(three):
+def test_doctor_reports_a_dead_node_and_a_lost_majority(three):
     first, second = three.nodes.keys() - {three.leader()}
     three.kill(first)
     report = doctor(three.home)
@@ -325,7 +330,7 @@ def test_a_dead_node_and_then_no_majority(three):
     three.kill(second)
     try:
         wait_for(lambda: not three.view().leader, "the leader to step down")
-        report = hasty(three.mountpoint, "connected", "not connected")
+        report = wait_for_problem(three.mountpoint, "connected", "not connected")
         assert report.code == 11, report
         assert "abort" not in report.says("alive", "problem")
     finally:
@@ -333,34 +338,34 @@ def test_a_dead_node_and_then_no_majority(three):
 
 
 @pytest.mark.full
-def test_s3_with_keys_and_with_presigned_urls(home):
+def test_doctor_checks_s3_access_with_keys_and_with_presigned_urls(home):
     with StrictS3().running() as bucket:
         store = f"s3://bucket/p?endpoint=http://127.0.0.1:{bucket.port}"
-        without = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-        without |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
+        env_without_keys = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+        env_without_keys |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
         with Cluster(home, store=store, env=CREDENTIALS) as cluster:
             cluster.server.env |= CREDENTIALS
             cluster.start()
             assert "written, read and deleted" in doctor(cluster.url, env=cluster.env).says("store", "ok")
-            assert "no credentials" in doctor(cluster.url, env=without).says("store", "problem")
+            assert "no credentials" in doctor(cluster.url, env=env_without_keys).says("store", "problem")
             wrong = cluster.env | {"AWS_ACCESS_KEY_ID": "other"}
             assert "AccessDenied" in doctor(cluster.url, env=wrong).says("store", "problem")
             cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned")
             bucket.now = lambda: time.time() + 7300
-            report = doctor(cluster.url, env=without)
+            report = doctor(cluster.url, env=env_without_keys)
             assert "the store accepts them" in report.says("store", "ok"), report
             assert "ahead of this machine's; S3 refuses" in report.says("store-clock", "problem")
             assert "X-Amz" not in json.dumps(report.findings)
 
 
 @pytest.mark.full
-def test_a_small_mtu_and_lost_large_packets(home):
+def test_doctor_reports_dropped_large_packets_and_a_small_mtu(home):
     require("network")
     with Lab(["n1"]) as lab, NetworkCluster(home, lab, ["n1"]) as cluster:
         cluster.start()
-        how = {"env": cluster.env, "network": cluster.client_network}
+        run_options = {"env": cluster.env, "network": cluster.client_network}
         run(*lab.prefix("n1"), "iptables", "-w", "-A", "INPUT", "-m", "length", "--length", "1400:", "-j", "DROP")
-        hasty(cluster.url, "mtu", "MTU of 1500 is probably too large", **how)
+        wait_for_problem(cluster.url, "mtu", "MTU of 1500 is probably too large", **run_options)
         lab.heal()
         run("ip", "-n", lab.namespace(CLIENT), "link", "set", "eth0", "mtu", 1000)
-        assert "MTU is only 1000" in doctor(cluster.url, **how).says("mtu", "warning")
+        assert "MTU is only 1000" in doctor(cluster.url, **run_options).says("mtu", "warning")

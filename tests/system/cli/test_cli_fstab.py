@@ -1,4 +1,4 @@
-"""mount(8) and an fstab, with the helper where mount(8) looks for it; in a mount namespace, so that /sbin stays as it is."""
+"""Mounting with mount(8) and an fstab. The helper is put into /sbin inside a mount namespace, so the host is unchanged."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ echo "exit code $?"
 def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster, home: Path) -> None:
     for name in ("sbin", "boot"):
         (home / name).mkdir()
-    keelfs("client", "install-mount-helper", "--dir", home / "sbin", "--force")  # the checkout may be a user's
+    keelfs("client", "install-mount-helper", "--dir", home / "sbin", "--force")  # root may not own the checkout
     (home / "env").write_text("KEELFS_LOG_FORMAT=json\n")
     (home / "env").chmod(0o600)
     files = own_certificates.remembered([cluster.address])
@@ -49,15 +49,15 @@ def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster,
     )
     (home / "fstab").write_text(f"{cluster.url}/ {home}/boot keelfs {options} 0 0\n")
     command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", SCRIPT, "sh", home, cluster.url]
-    done = subprocess.run(command, env={"PATH": os.defpath}, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "there is no mount option 'cache_siez'" in done.stderr
-    assert done.stdout.endswith("exit code 1\n")
+    process = subprocess.run(command, env={"PATH": os.defpath}, capture_output=True, text=True, timeout=120, check=False)
+    assert process.returncode == 0, process.stderr
+    assert "there is no mount option 'cache_siez'" in process.stderr
+    assert process.stdout.endswith("exit code 1\n")
     assert (cluster.mountpoint / "file").read_text() == "from fstab\n"
 
 
 @pytest.mark.full
-def test_fsync_works_while_the_keys_in_the_file_of_credentials_are_rotated(cluster: Cluster, home: Path) -> None:
+def test_fsync_works_while_the_keys_in_the_credentials_file_are_rotated(cluster: Cluster, home: Path) -> None:
     def write_keys(key: str) -> dict[str, str]:
         variables = {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": f"hush-{key}"}
         path.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))

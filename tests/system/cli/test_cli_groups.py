@@ -14,7 +14,7 @@ from keelfs.admin.node import local_plan
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import parse_address
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.real.group_commands import listed, volumes
+from tests.kit.real.group_commands import list_groups, volumes
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -31,9 +31,9 @@ def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> N
         cluster.server.kill()
         cluster.server.start()
         wait_for(lambda: "runs already" in cluster.log("n1"), "the adoption")
-        wait_for(lambda: listed(cluster.address)[1]["leader"], "a leader", every_s=0.2)
+        wait_for(lambda: list_groups(cluster.address)[1]["leader"], "a leader", every_s=0.2)
         assert cluster.group_pid("n1", 2) == restarted
-        assert [one["volumes"] for one in listed(cluster.address)] == [0, 1]
+        assert [group["volumes"] for group in list_groups(cluster.address)] == [0, 1]
 
         assert cluster.server.stop() == 0
         assert cluster.group_pid("n1", 2) is None
@@ -46,7 +46,7 @@ def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: P
         keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
         port = parse_address(cluster.address).port
         cluster.server.start()
-        for group in (2, 3):  # one that it had, and one that it creates
+        for group in (2, 3):  # group 2 existed before; group 3 is created at this start
             socket.create_connection(("127.0.0.1", port + 3 * (group - 1))).close()
         cluster.stop()
         with socket.create_server(("127.0.0.1", port + 6)):
@@ -54,10 +54,10 @@ def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: P
             assert "needs the ports of the first group plus 6" in cluster.log("n1")
 
 
-def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> None:
+def test_up_starts_group_servers_and_down_stops_them_after_their_parent_died(home: Path) -> None:
     url = keelfs("up", "-d", "--groups", 3, home).stdout.strip()
     try:
-        assert [bool(one["leader"]) for one in listed(url)] == [True] * 3
+        assert [bool(group["leader"]) for group in list_groups(url)] == [True] * 3
         for lock in (home / "up.lock", home / "meta/state/keelfs.lock"):
             os.kill(int(lock.read_text()), signal.SIGKILL)
         assert len(local_plan.group_servers(home / "meta")) == 2
@@ -66,7 +66,7 @@ def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> 
     assert local_plan.group_servers(home / "meta") == {}
 
 
-def test_other_options_restart_a_server_that_was_left(home: Path) -> None:
+def test_a_surviving_group_server_is_restarted_if_the_options_changed(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start()
         before = cluster.group_pid("n1", 2)
@@ -82,14 +82,14 @@ def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -
         cluster.start()
         port = parse_address(cluster.address).port + 6
         with socket.create_server(("127.0.0.1", port)):
-            done = cluster.keelfs("cluster", "group", "add", cluster.address, "--timeout", "1s", check=False)
-            assert done.returncode == ExitCode.PARTIAL
-            assert f"Raft group 3 needs 127.0.0.1:{port}" in done.stderr
+            process = cluster.keelfs("cluster", "group", "add", cluster.address, "--timeout", "1s", check=False)
+            assert process.returncode == ExitCode.PARTIAL
+            assert f"Raft group 3 needs 127.0.0.1:{port}" in process.stderr
             wait_for(lambda: "needs the ports of the first group plus 6" in cluster.log("n1"), "the reason")
-        wait_for(lambda: listed(cluster.address)[2]["leader"], "the third group", every_s=0.5)
+        wait_for(lambda: list_groups(cluster.address)[2]["leader"], "the third group", every_s=0.5)
 
 
-def test_a_group_is_never_founded_again(home: Path) -> None:
+def test_a_group_whose_data_is_missing_is_not_recreated_empty(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         cluster.stop()
@@ -105,12 +105,12 @@ def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -
         cluster.stop()
         keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
         cluster.server.start()
-        wait_for(lambda: [one["leader"] for one in listed(cluster.address)] == ["n1"] * 3, "three groups", every_s=0.5)
+        wait_for(lambda: [group["leader"] for group in list_groups(cluster.address)] == ["n1"] * 3, "three groups", every_s=0.5)
         assert volumes(cluster, 2) == ["test"]
         wait_for(lambda: not (cluster.data() / "groups-wanted").exists())
 
 
-def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> None:
+def test_a_single_server_restores_a_lost_group_but_refuses_node_options(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         cluster.keelfs("backup", "run", cluster.url)
@@ -121,12 +121,12 @@ def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> 
         assert (refused.returncode, "belongs to a single server" in refused.stderr) == (2, True)
         keelfs(*restore)
         cluster.server.start()
-        wait_for(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 1], "both groups", every_s=0.5)
+        wait_for(lambda: [group["volumes"] for group in list_groups(cluster.address)] == [0, 1], "both groups", every_s=0.5)
         cluster.keelfs("backup", "verify", cluster.address)
 
 
-def test_down_ends_the_mounts_of_other_volumes_too(home: Path) -> None:
-    """A mount of a URL below a junction is one of them. It used to stay, with changes that it could no longer send."""
+def test_down_also_unmounts_other_volumes_of_the_cluster(home: Path) -> None:
+    """Regression: such a mount, for example of a URL below a junction, kept running with changes that it could not send."""
     url = keelfs("up", "-d", home / "keel").stdout.strip().rpartition("/")[0] + "/other"
     (mount := home / "mnt").mkdir()
     try:

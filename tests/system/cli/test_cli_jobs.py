@@ -1,4 +1,4 @@
-"""A mount that a job makes: under the scheduler's signals, in a user namespace, and on a passed descriptor."""
+"""Mounts that a batch job starts: with the scheduler's signals, in a user namespace, and on a passed descriptor."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ KEELFS = f"{sys.executable} -m keelfs"
 WARNINGS = (signal.SIGXCPU, signal.SIGALRM, signal.SIGURG, signal.SIGRTMIN, signal.SIGRTMAX, signal.SIGTSTP, signal.SIGCONT)
 
 
-def members(home: Path) -> list[int]:
-    found = []
+def job_pids(home: Path) -> list[int]:
+    pids = []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             if f"SLURM_JOB_ID={home}\0".encode() in (process / "environ").read_bytes():
-                found.append(int(process.name))
-    return found
+                pids.append(int(process.name))
+    return pids
 
 
 def send(pids: list[int], *numbers: int) -> None:
@@ -52,28 +52,30 @@ def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[
         try:
             yield shell
         finally:
-            send(members(home), signal.SIGKILL)
+            send(job_pids(home), signal.SIGKILL)
             subprocess.run(["umount", "-l", home / "m"], check=False, capture_output=True)
 
 
 @pytest.mark.parametrize(
-    ("options", "ending"),
+    ("options", "stop_signal"),
     [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.full)],
     ids=str,
 )
-def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, home: Path, options: str, ending: int) -> None:
+def test_a_job_can_write_a_checkpoint_after_its_termination_signal(
+    cluster: Cluster, home: Path, options: str, stop_signal: int
+) -> None:
     script = f"$MOUNT -d {options}; trap '' TERM QUIT; : > ready; read; echo last > m/draft && mv m/draft m/{home.name}"
     with job(cluster, home, script) as shell:
         wait_for((home / "ready").exists, "the mount")
-        mounts = [pid for pid in members(home) if pid != shell.pid]
+        mounts = [pid for pid in job_pids(home) if pid != shell.pid]
         assert {os.readlink(f"/proc/{pid}/cwd") for pid in mounts} == {"/"}
         send(mounts, *WARNINGS)
-        send(members(home), ending)
+        send(job_pids(home), stop_signal)
         for number in range(20):
             (home / "m" / f"{home.name}.{number}").write_text("state")
         assert all(map(running, mounts))
         shell.communicate(b"\n", DEADLINE_S)
-        wait_for(lambda: not members(home), "the end of the mount")
+        wait_for(lambda: not job_pids(home), "the end of the mount")
         assert not os.listdir(home / "m")
     assert (cluster.mountpoint / home.name).read_text() == "last\n"
 
@@ -82,24 +84,24 @@ def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, h
 def test_closed_files_survive_the_sigkill_at_the_end_of_a_job(cluster: Cluster, home: Path) -> None:
     with job(cluster, home, "$MOUNT -d; : > ready; read"):
         wait_for((home / "ready").exists, "the mount")
-        pids, leased = members(home), home / "m/killed"
+        pids, leased = job_pids(home), home / "m/killed"
         leased.mkdir()
         for number in range(100):
             (leased / str(number)).write_bytes(b"x" * 9000)
         send(pids, signal.SIGKILL)
-    assert [one.read_bytes() for one in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
+    assert [path.read_bytes() for path in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", ["", "--takeover"])
-def test_a_job_can_end_its_own_mount_and_wait_for_it(cluster: Cluster, home: Path, options: str) -> None:
+def test_a_job_can_stop_its_own_mount_and_wait_for_it(cluster: Cluster, home: Path, options: str) -> None:
     script = f"trap : TERM; sleep 999 & $MOUNT {options} & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $!"
     with job(cluster, home, script) as shell:
         assert shell.wait(DEADLINE_S) == 0
 
 
 @pytest.mark.full
-def test_a_task_that_ends_its_mount_does_not_wait_for_srun(cluster: Cluster, home: Path) -> None:
+def test_a_task_that_stops_its_mount_does_not_wait_for_srun(cluster: Cluster, home: Path) -> None:
     srun = "(trap : TERM; until [ -e ended ]; do sleep .1; done)"
     task = "($MOUNT & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $! && : > ended)"
     with job(cluster, home, f"{srun} & {task}; wait") as shell:
@@ -108,7 +110,7 @@ def test_a_task_that_ends_its_mount_does_not_wait_for_srun(cluster: Cluster, hom
 
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
-def test_a_second_signal_lets_the_mount_store_its_data(cluster: Cluster, home: Path, driver: str) -> None:
+def test_a_mount_still_stores_its_data_after_a_second_sigterm(cluster: Cluster, home: Path, driver: str) -> None:
     with job(cluster, home, f"exec $MOUNT --driver {driver} 2> log") as mount:
         wait_for((home / "m").is_mount, "the mount")
         fd = os.open(home / "m" / driver, os.O_WRONLY | os.O_CREAT)
@@ -137,15 +139,15 @@ def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster
     (cluster.mountpoint / "passed").chmod(0o640)
     (path := home / "m").mkdir()
     with open("/dev/fuse", "r+b", buffering=0) as device:
-        words = f"fd={(fd := device.fileno())},rootmode=40000,user_id=0,group_id=0,allow_other"
-        assert not ctypes.CDLL(None).mount(b"fuse", bytes(path), kind, ctypes.c_ulong(6), words.encode())
+        mount_options = f"fd={(fd := device.fileno())},rootmode=40000,user_id=0,group_id=0,allow_other"
+        assert not ctypes.CDLL(None).mount(b"fuse", bytes(path), kind, ctypes.c_ulong(6), mount_options.encode())
         mount = subprocess.Popen([*KEELFS.split(), "mount", cluster.url, f"/dev/fd/{fd}", "-f"], pass_fds=[fd])
     try:
-        for group, seen in ((0, b"secret"), (33, b"")):
+        for group, expected in ((0, b"secret"), (33, b"")):
             read = subprocess.run(
                 ["cat", "passed"], cwd=path, user=33, group=group, extra_groups=[], capture_output=True, check=False
             )
-            assert read.stdout == seen
+            assert read.stdout == expected
         (home / "outer").symlink_to(path)
         (path / "inner").symlink_to("passed")
         assert located(f"{home}/outer/inner") == path / "inner"  # commands follow no link in a volume
@@ -176,7 +178,10 @@ done
     ("terms", "options"),
     [
         (USERS, ""),
-        *(pytest.param(*one, marks=pytest.mark.full) for one in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))),
+        *(
+            pytest.param(*case, marks=pytest.mark.full)
+            for case in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))
+        ),
     ],
 )
 @pytest.mark.rotating(3)
@@ -198,14 +203,14 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
         (home / name).mkdir()
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "XDG_RUNTIME_DIR": str(home), "KEELFS": KEELFS, "URL": team.url}
     command = ["unshare", "-m", "sh", "-c", AS_USER, IN_NAMESPACE]
-    done = subprocess.run(command, cwd=home, env=env | {"OPTIONS": options}, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, "new\nold\n0 0\n"), done.stderr
+    process = subprocess.run(command, cwd=home, env=env | {"OPTIONS": options}, capture_output=True, text=True, check=False)
+    assert (process.returncode, process.stdout) == (0, "new\nold\n0 0\n"), process.stderr
     assert {(team.whole / name).lstat()[4:6] for name in ("mine", "copy", "d", "d/link")} == {(33, 33)}
     assert (team.whole / "shared").read_text() == "sharedmore\n"
 
 
 @pytest.mark.full
-def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
+def test_a_long_lived_token_stays_revoked_after_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start_mounted()
         team = Team(cluster, "job")
@@ -240,7 +245,7 @@ def test_a_token_stays_revoked_after_a_restore(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_each_withdrawal_of_access_says_that_the_backups_lack_it(home: Path) -> None:
+def test_commands_that_restrict_access_warn_if_the_change_is_not_backed_up(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()
         keelfs("grant", "add", "team", cluster.url)

@@ -1,4 +1,4 @@
-"""`--json` of every verb that reads: one document on stdout and nothing else, with the documented keys and types."""
+"""With `--json`, every command that reads prints exactly one document, with the documented keys and types."""
 
 from __future__ import annotations
 
@@ -145,77 +145,83 @@ EXTENT = {"pos": int, "len": int, "slice": int, "off": int, "size": int, "inline
 
 @pytest.fixture
 def document() -> Callable[..., Any]:
-    """What a command says with --json."""
+    """Return a function that runs a command with --json and parses its output."""
 
     def read(*arguments: object) -> Any:
-        done = keelfs(*arguments, "--json", check=False)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        process = keelfs(*arguments, "--json", check=False)
+        assert process.returncode == 0, process.stderr
+        return json.loads(process.stdout)
 
     return read
 
 
-def assert_shape(found: dict[str, Any], keys: dict[str, Any]) -> None:
-    assert found.keys() == keys.keys()
+def assert_shape(actual: dict[str, Any], keys: dict[str, Any]) -> None:
+    assert actual.keys() == keys.keys()
     for key, kind in keys.items():
-        assert isinstance(found[key], kind), f"{key}: {found[key]!r}"
+        assert isinstance(actual[key], kind), f"{key}: {actual[key]!r}"
 
 
 @pytest.mark.full
-def test_status(document: Callable[..., Any], cluster: Cluster) -> None:
+def test_status_json_has_the_documented_keys_and_types(document: Callable[..., Any], cluster: Cluster) -> None:
     for server in (cluster.address, cluster.url, cluster.mountpoint):
-        found = document("status", server)["server"]
-        assert_shape(found, STATUS)
-        (session,) = (one for one in found["sessions"] if str(cluster.mountpoint) in one["client"])
+        server_status = document("status", server)["server"]
+        assert_shape(server_status, STATUS)
+        (session,) = (candidate for candidate in server_status["sessions"] if str(cluster.mountpoint) in candidate["client"])
         assert_shape(session, SESSION)
         assert session["connected"]
 
 
 def test_volume_set_shows_only_the_settings_that_it_was_given(cluster: Cluster) -> None:
-    shown = keelfs("volume", "set", cluster.url, "--backups", "24").stdout
-    assert [line.split()[0] for line in shown.splitlines()] == ["name", "backup_count"]
+    stdout = keelfs("volume", "set", cluster.url, "--backups", "24").stdout
+    assert [line.split()[0] for line in stdout.splitlines()] == ["name", "backup_count"]
 
 
 @pytest.mark.full
-def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> None:
+def test_volume_and_backup_json_have_the_documented_keys_and_types(
+    document: Callable[..., Any], cluster: Cluster, home: Path
+) -> None:
     (listed,) = document("volume", "list", cluster.address)
-    shown = document("volume", "show", cluster.url)
-    assert listed == shown
-    assert document("volume", "show", cluster.mountpoint) == shown
-    assert document("volume", "set", cluster.mountpoint / "below", "--backups", "24") == shown
+    details = document("volume", "show", cluster.url)
+    assert listed == details
+    assert document("volume", "show", cluster.mountpoint) == details
+    assert document("volume", "set", cluster.mountpoint / "below", "--backups", "24") == details
     keelfs("backup", "run", cluster.url)
     earlier, latest = document("backup", "list", cluster.mountpoint)
     assert_shape(earlier, {"volume": str, "uuid": str, "name": str, "created_s": int, "files": int, "bytes": int})
     assert (latest["name"], document("backup", "list", cluster.url)[0]) == ("latest", earlier)
     keelfs("backup", "delete", cluster.url, earlier["name"], "--yes")
-    assert_shape(shown, VOLUME)
-    assert_shape(shown["settings"], SETTINGS)
-    made = document("format", f"keel://{cluster.address}/second", "--store", f"file://{home}/second", "--block-size", "64KiB")
-    assert_shape(made, VOLUME)
-    assert made["settings"]["block_bytes"] == 65536
-    gone = document("volume", "destroy", f"keel://{cluster.address}/second", "--yes")
-    assert_shape(gone, {"name": str, "inodes": int, "slices": int, "objects": int})
+    assert_shape(details, VOLUME)
+    assert_shape(details["settings"], SETTINGS)
+    new_volume = document(
+        "format", f"keel://{cluster.address}/second", "--store", f"file://{home}/second", "--block-size", "64KiB"
+    )
+    assert_shape(new_volume, VOLUME)
+    assert new_volume["settings"]["block_bytes"] == 65536
+    destroy_report = document("volume", "destroy", f"keel://{cluster.address}/second", "--yes")
+    assert_shape(destroy_report, {"name": str, "inodes": int, "slices": int, "objects": int})
     assert [volume["name"] for volume in document("volume", "list", cluster.address)] == ["test"]
 
 
 @pytest.mark.full
-def test_info(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+def test_file_info_json_describes_paths_attributes_and_extents(
+    document: Callable[..., Any], cluster: Cluster, here: Path
+) -> None:
     path = here / "f\udcff\nname"
     path.write_bytes(bytes(5_000_000))
     os.link(path, here / "second")
     os.setxattr(path, "user.x", b"1")
-    found = document("file", "info", here / "second")
-    assert_shape(found, INFO)
-    assert sorted(found["paths"]) == sorted(f"/{here.name}/{name}" for name in ("f\udcff\nname", "second"))
-    assert (found["size"], found["nlink"], found["xattrs"]) == (5_000_000, 2, ["user.x"])
-    (chunk,) = found["chunks"]
+    info = document("file", "info", here / "second")
+    assert_shape(info, INFO)
+    assert sorted(info["paths"]) == sorted(f"/{here.name}/{name}" for name in ("f\udcff\nname", "second"))
+    assert (info["size"], info["nlink"], info["xattrs"]) == (5_000_000, 2, ["user.x"])
+    (chunk,) = info["chunks"]
     objects = [key for extent in chunk["extents"] for key in extent["objects"]]
     assert_shape(chunk["extents"][0], EXTENT)
-    # Where info says that the bytes are, they are.
+    # The objects that `file info` names exist in the store.
     assert len(objects) == 2
     assert all((cluster.home / "objects" / key).is_file() for key in objects)
-    assert document("file", "info", str(found["ino"]), "--url", cluster.url)["paths"] == found["paths"]
-    assert document("file", "info", f"{here.name}/second", "--url", cluster.url)["ino"] == found["ino"]
+    assert document("file", "info", str(info["ino"]), "--url", cluster.url)["paths"] == info["paths"]
+    assert document("file", "info", f"{here.name}/second", "--url", cluster.url)["ino"] == info["ino"]
     os.symlink("to there", here / "link")
     assert document("file", "info", here / "link")["symlink"] == "to there"
     (here / "small").write_bytes(b"inline")
@@ -224,8 +230,8 @@ def test_info(document: Callable[..., Any], cluster: Cluster, here: Path) -> Non
     assert_shape(document("file", "info", here), INFO)
 
 
-def test_a_path_on_a_bind_mount_is_that_of_its_file(document: Callable[..., Any], here: Path, home: Path) -> None:
-    """`keelfs file remove` removed a file of the same name at the volume's root."""
+def test_a_path_on_a_bind_mount_resolves_to_the_right_file(document: Callable[..., Any], here: Path, home: Path) -> None:
+    """Regression: `keelfs file remove` removed a file of the same name in the volume's root."""
     (here / "f").touch()
     subprocess.run(["mount", "--bind", here, home], check=True)
     try:
@@ -236,7 +242,9 @@ def test_a_path_on_a_bind_mount_is_that_of_its_file(document: Callable[..., Any]
 
 
 @pytest.mark.full
-def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+def test_compact_and_gc_json_have_the_documented_keys_and_correct_counts(
+    document: Callable[..., Any], cluster: Cluster, here: Path
+) -> None:
     path = here / "f\udcff\nname"
     with path.open("wb", buffering=0) as file:
         for _ in range(3):
@@ -254,17 +262,18 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         "other_class_bytes",
         "failed",
     )
-    done = document("compact", here)
-    assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list})
-    assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0, 0]
+    compaction = document("compact", here)
+    assert_shape(compaction, dict.fromkeys(numbers, int) | {"failures": list})
+    assert [compaction[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0, 0]
     kinds = ("live", "queued", "writing", "young", "leaked", "unknown", "removed")
-    found = document("gc", here)
-    assert_shape(found, {"volume": str, "unknown_names": list} | dict.fromkeys(kinds, dict))
-    assert (found["live"]["objects"] > 0, found["leaked"], found["unknown_names"]) == (True, {"objects": 0, "bytes": 0}, [])
+    gc_report = document("gc", here)
+    assert_shape(gc_report, {"volume": str, "unknown_names": list} | dict.fromkeys(kinds, dict))
+    assert gc_report["live"]["objects"] > 0
+    assert (gc_report["leaked"], gc_report["unknown_names"]) == ({"objects": 0, "bytes": 0}, [])
     assert path.read_bytes() == bytes(30_000)
 
 
-def test_version_and_bench(document: Callable[..., Any], here: Path) -> None:
+def test_client_bench_prints_json_rows_and_removes_its_files(document: Callable[..., Any], here: Path) -> None:
     rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--jobs", "2")
     for row in rows:
         assert_shape(row, {"what": str, "value": float, "unit": str, "p50_ms": float})
@@ -273,24 +282,25 @@ def test_version_and_bench(document: Callable[..., Any], here: Path) -> None:
 
 
 @pytest.mark.parametrize("arguments", [("status",), ("volume", "list"), ("volume", "show"), ("file", "info")])
-def test_without_json_people_read_text_without_colour(cluster: Cluster, arguments: tuple[str, ...]) -> None:
+def test_piped_text_output_has_no_color_codes(cluster: Cluster, arguments: tuple[str, ...]) -> None:
     target = cluster.mountpoint if arguments == ("file", "info") else cluster.url
     text = keelfs(*arguments, target, check=False).stdout
     assert text
     assert "\x1b" not in text
 
 
-def test_status_with_a_stall(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_json_includes_recent_stalls(capsys: pytest.CaptureFixture[str]) -> None:
     stall = admin_pb2.RecentStall(stall=admin_pb2.Stall(identity="ann", place=b"vol/ann"), age_s=7)
     emit_json(status.describe_server(admin_pb2.StatusReply(stalls=[stall])))
-    (told,) = json.loads(capsys.readouterr().out)["stalls"]
-    assert (told["identity"], told["place"], told["age_s"]) == ("ann", "vol/ann", 7)
+    (stall_json,) = json.loads(capsys.readouterr().out)["stalls"]
+    assert (stall_json["identity"], stall_json["place"], stall_json["age_s"]) == ("ann", "vol/ann", 7)
 
 
-@pytest.mark.parametrize(("options", "more"), [(("--check",), {}), ((), {"nodes": [], "server": None})])
-def test_status_is_json_when_no_node_answers(options: tuple[str, ...], more: dict[str, Any]) -> None:
-    done = keelfs("status", "127.0.0.1:9", "--json", *options, check=False)
-    facts = json.loads(done.stdout)
-    assert (done.returncode, facts["health"], [one["kind"] for one in facts["problems"]]) == (11, "unknown", ["no-answer"])
-    assert {key: facts[key] for key in facts.keys() & {"nodes", "server"}} == more
-    assert "no server answers" in done.stderr
+@pytest.mark.parametrize(("options", "extra_fields"), [(("--check",), {}), ((), {"nodes": [], "server": None})])
+def test_status_is_json_when_no_node_answers(options: tuple[str, ...], extra_fields: dict[str, Any]) -> None:
+    process = keelfs("status", "127.0.0.1:9", "--json", *options, check=False)
+    facts = json.loads(process.stdout)
+    kinds = [problem["kind"] for problem in facts["problems"]]
+    assert (process.returncode, facts["health"], kinds) == (11, "unknown", ["no-answer"])
+    assert {key: facts[key] for key in facts.keys() & {"nodes", "server"}} == extra_fields
+    assert "no server answers" in process.stderr

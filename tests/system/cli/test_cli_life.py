@@ -1,4 +1,4 @@
-"""From the first command to the last: `up`, `demo`, mounts in the background, endings that lose nothing."""
+"""The life cycle of servers and mounts: `up`, `demo`, running in the background, and shutting down without data loss."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ pytestmark = pytest.mark.full
 
 
 def processes(*words: str) -> list[int]:
-    """The KeelFS processes whose command lines hold these words."""
-    found = []
+    """Return the PIDs of the KeelFS processes whose command lines contain all `words`."""
+    pids = []
     for entry in os.scandir("/proc"):
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
                 command = Path(f"/proc/{entry.name}/cmdline").read_bytes().decode("utf-8", "replace")
             except OSError:
-                continue  # it has ended meanwhile
+                continue  # the process has exited meanwhile
             if "keelfs" in command and all(word in command for word in words):
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 @pytest.fixture
 def up(home: Path) -> Iterator[tuple[Path, Path]]:
-    """Where `keelfs up` is told to work; ended afterwards whatever happens."""
+    """A state directory and a mountpoint for `keelfs up`. The teardown unmounts and stops whatever still runs."""
     directory, mountpoint = home / "state", home / "mnt"
     yield directory, mountpoint
     subprocess.run(["umount", "-l", mountpoint], check=False, capture_output=True)
@@ -52,7 +52,7 @@ def up(home: Path) -> Iterator[tuple[Path, Path]]:
     wait_for(lambda: not processes(str(home)), "the end of `keelfs up`")
 
 
-def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
+def test_a_background_up_can_be_stopped_and_restarted_with_its_data(up: tuple[Path, Path]) -> None:
     directory, mountpoint = up
     data = random.Random(1).randbytes(10_000_000)
     metrics = f"127.0.0.1:{free_port_pair()}"
@@ -61,13 +61,14 @@ def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
     assert scrape_at(metrics)("keelfs_mounts_connected", volume="main") == 1
     (mountpoint / "scratch").mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "none", mountpoint / "scratch"], check=True)
-    assert "scratch is mounted inside" in keelfs("down", directory, check=False).stderr  # it detached the tmpfs silently
+    # Regression: `down` silently detached the tmpfs.
+    assert "scratch is mounted inside" in keelfs("down", directory, check=False).stderr
     subprocess.run(["umount", mountpoint / "scratch"], check=True)
     (mountpoint / "scratch").rmdir()
-    # A second one for the same place is refused, and does no harm.
-    again = keelfs("up", directory, mountpoint, check=False)
-    assert again.returncode != 0
-    assert "Traceback" not in again.stderr
+    # A second `up` for the same directory is refused, and does no harm.
+    second_up = keelfs("up", directory, mountpoint, check=False)
+    assert second_up.returncode != 0
+    assert "Traceback" not in second_up.stderr
     assert (mountpoint / "f").read_bytes() == data
     keelfs("umount", mountpoint)
     wait_for(lambda: not processes(str(directory)), "the server to end with its mount")
@@ -81,37 +82,38 @@ def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
 
 
 @pytest.mark.needs("fuse")
-def test_up_in_the_foreground_until_ctrl_c(up: tuple[Path, Path], home: Path) -> None:
+def test_a_foreground_up_shuts_down_cleanly_at_ctrl_c(up: tuple[Path, Path], home: Path) -> None:
     directory, mountpoint = up
     with open(home / "log", "wb") as log:
-        running = subprocess.Popen(
+        process = subprocess.Popen(
             [sys.executable, "-m", "keelfs", "up", directory, mountpoint], stdin=subprocess.DEVNULL, stderr=log, stdout=log
         )
-    wait_for(lambda: os.path.ismount(mountpoint) or running.poll() is not None, "the mount")
-    # The last line: if SIGINT arrives in an import before it, Python may end by that signal instead of with our exit code.
+    wait_for(lambda: os.path.ismount(mountpoint) or process.poll() is not None, "the mount")
+    # Wait for the last line. If SIGINT arrives earlier, during an import, Python may die of the signal instead of returning our
+    # exit code.
     wait_for(lambda: "stop it with Ctrl-C\nkeel://" in (home / "log").read_text(), "the word that it is ready")
     (mountpoint / "f").write_text("written")
-    running.send_signal(signal.SIGINT)
-    assert running.wait(DEADLINE_S) == 130
+    process.send_signal(signal.SIGINT)
+    assert process.wait(DEADLINE_S) == 130
     assert not os.path.ismount(mountpoint)
     assert not processes(str(directory))
     assert "Traceback" not in (home / "log").read_text()
 
 
-def test_up_says_what_is_wrong(up: tuple[Path, Path], home: Path) -> None:
+def test_up_fails_cleanly_on_an_unusable_mountpoint_or_directory(up: tuple[Path, Path], home: Path) -> None:
     directory, mountpoint = up
     mountpoint.mkdir()
     (mountpoint / "something").touch()
     for background in ((), ("-d",)):
-        done = keelfs("up", *background, directory, mountpoint, check=False)
-        assert done.returncode == 1
-        assert "not empty" in done.stderr
-        assert "Traceback" not in done.stderr
+        process = keelfs("up", *background, directory, mountpoint, check=False)
+        assert process.returncode == 1
+        assert "not empty" in process.stderr
+        assert "Traceback" not in process.stderr
         wait_for(lambda: not processes(str(directory)), "the server to end")
     (home / "file").touch()
-    done = keelfs("up", home / "file", home / "other", check=False)
-    assert done.returncode != 0
-    assert "Traceback" not in done.stderr
+    process = keelfs("up", home / "file", home / "other", check=False)
+    assert process.returncode != 0
+    assert "Traceback" not in process.stderr
 
 
 @pytest.mark.usefixtures("real_children")
@@ -120,13 +122,13 @@ def test_a_mount_in_the_background_is_ready_when_the_command_returns(cluster: Cl
     path = home / "mnt"
     path.mkdir()
     for _ in range(3):
-        done = keelfs("mount", "-d", cluster.url, path, "--cache-dir", home / "cache")
+        process = keelfs("mount", "-d", cluster.url, path, "--cache-dir", home / "cache")
         assert (path / "seen").read_text() == "at once"
-        assert done.stdout == ""
-        assert str(path) in done.stderr
+        assert process.stdout == ""
+        assert str(path) in process.stderr
         keelfs("umount", path)
         assert os.listdir(path) == []
-        # It waited for the process as well: nothing is left that could still be storing.
+        # `umount` has also waited for the process to exit, so no upload can still be running.
         assert not processes("mount", str(path))
 
 
@@ -149,7 +151,7 @@ def test_umount_stores_data_that_was_not_fsynced(cluster: Cluster) -> None:
     data = random.Random(2).randbytes(40_000_000)
 
     def write_and_die() -> None:
-        """A process that is killed never closes its file in order."""
+        """Write, and die of SIGKILL without closing the file."""
         fd = os.open(path / "f", os.O_CREAT | os.O_WRONLY)
         os.write(fd, data)
         os.kill(os.getpid(), signal.SIGKILL)
@@ -160,12 +162,12 @@ def test_umount_stores_data_that_was_not_fsynced(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ending", "options"), [(signal.SIGTERM, ()), (signal.SIGHUP, ()), (signal.SIGHUP, ("--takeover",))], ids=str
+    ("stop_signal", "options"), [(signal.SIGTERM, ()), (signal.SIGHUP, ()), (signal.SIGHUP, ("--takeover",))], ids=str
 )
-def test_a_mount_outlasts_a_jobs_warnings_and_stores_everything_at_its_end(
-    cluster: Cluster, ending: signal.Signals, options: tuple[str, ...]
+def test_a_mount_survives_warning_signals_and_stores_all_data_when_terminated(
+    cluster: Cluster, stop_signal: signal.Signals, options: tuple[str, ...]
 ) -> None:
-    """A scheduler warns all processes of a job, so also the watchdog or the worker."""
+    """A scheduler signals all processes of a job, including the mount's watchdog or worker."""
     path = cluster.mount("terminated", *options)
     process = cluster.mounts.pop("terminated")
     pids = [process.pid, *children(process.pid)]
@@ -175,16 +177,16 @@ def test_a_mount_outlasts_a_jobs_warnings_and_stores_everything_at_its_end(
     fd = os.open(path / "g", os.O_CREAT | os.O_WRONLY)
     os.write(fd, data)
     assert [process.pid, *children(process.pid)] == pids
-    process.tell(ending)
+    process.send_signal(stop_signal)
     assert process.wait() == 0
     assert not os.path.ismount(path)
-    with suppress(OSError):  # the mount has gone away under it
+    with suppress(OSError):  # the mount no longer exists
         os.close(fd)
     assert (cluster.mountpoint / "g").read_bytes() == data
     (cluster.mountpoint / "g").unlink()
 
 
-def test_read_only_and_a_subdirectory(cluster: Cluster) -> None:
+def test_a_subdirectory_can_be_mounted_read_only(cluster: Cluster) -> None:
     (cluster.mountpoint / "sub/dir").mkdir(parents=True)
     (cluster.mountpoint / "sub/dir/f").write_text("below")
     path = cluster.home / "ro"
@@ -217,9 +219,9 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
     for number in range(5):
         (path / f"f{number}").write_bytes(random.Random(number).randbytes(5_000_000))
     keelfs("umount", path)
-    done = keelfs("volume", "destroy", url, "--yes", check=False)
-    assert done.returncode == 1
-    assert "not empty" in done.stderr
+    process = keelfs("volume", "destroy", url, "--yes", check=False)
+    assert process.returncode == 1
+    assert "not empty" in process.stderr
     keelfs("volume", "destroy", url, "--yes", "--force")
     assert [path for path in (home / "objects").rglob("*") if path.is_file()] == []
 
@@ -227,17 +229,23 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
 @pytest.mark.usefixtures("real_children")
 @pytest.mark.parametrize("patch", ["tests.system.cli.short_demo", ""], ids=["short", "whole"])
 @pytest.mark.needs("fuse")
-def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
+def test_demo_completes_and_imports_nothing_from_the_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch, patch: str
 ) -> None:
     for name in ("compileall", "keelfs"):
         (home / f"{name}.py").write_text("raise SystemExit(f'KeelFS has imported {__file__}')")
     monkeypatch.chdir(home)
-    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", patch)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "All files are unchanged." in done.stdout
-    for shown in ("3 of 3 voters", "Permission denied", "Disk quota exceeded", "  hello from the mirror", "--driver pyfuse3"):
-        assert shown in done.stdout + done.stderr
+    process = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", patch)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "All files are unchanged." in process.stdout
+    for expected in (
+        "3 of 3 voters",
+        "Permission denied",
+        "Disk quota exceeded",
+        "  hello from the mirror",
+        "--driver pyfuse3",
+    ):
+        assert expected in process.stdout + process.stderr
     assert list(home.glob("demo/recovery/*.key"))
     assert not os.path.ismount(home / "demo/mnt")
     assert not os.path.ismount(home / "demo/away")

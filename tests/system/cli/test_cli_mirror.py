@@ -1,4 +1,6 @@
-"""A source is killed, its mirror is promoted, and the source comes back: it is fenced, says what was lost, and follows."""
+"""A source is killed and its mirror is promoted. The returning source is fenced, lists its lost changes, and
+becomes a mirror.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ class Sites(LocalCluster):
 
     def serve(self, name: str, *options: object) -> None:
         if name in self.servers:
-            self.servers[name].wait()  # it was killed, or has ended as it should
+            self.servers[name].wait()  # the previous process was killed or has exited normally
         self.servers[name] = Process(["server", "--data", self.home / name, *options], self.home / f"{name}.log")
         self.servers[name].start()
 
@@ -37,24 +39,24 @@ class Sites(LocalCluster):
         super().end()
 
     def standing(self, server: str) -> dict[str, Any]:
-        found: dict[str, Any] = self.json("mirror", "status", server)
-        return found
+        status: dict[str, Any] = self.json("mirror", "status", server)
+        return status
 
     def await_mirror(self, server: str) -> None:
         def follows() -> bool:
-            found = self.standing(server)
-            return bool(found["is_mirror"] and not found["trouble"] and found["index"] == found["source_index"])
+            status = self.standing(server)
+            return bool(status["is_mirror"] and not status["trouble"] and status["index"] == status["source_index"])
 
         wait_for(follows, f"{server} to follow")
 
 
 @pytest.fixture
 def sites(home: Path) -> Iterator[Sites]:
-    made = Sites(home)
+    two_sites = Sites(home)
     try:
-        yield made
+        yield two_sites
     finally:
-        made.end()
+        two_sites.end()
 
 
 def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(sites: Sites) -> None:
@@ -67,7 +69,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.ok("mirror", "create", "--source", old, "--data", home / "new", "--name", "m", "--listen", new)
     copy = shutil.copytree(home / "new", home / "copy")  # before the first start
     sites.refused(2, "is a copy of a data directory", "mirror", "create", "--replace", "--data", copy)
-    [known] = sites.json("mirror", "list", old)
+    [mirror_info] = sites.json("mirror", "list", old)
     sites.serve("new")
     sites.await_mirror(new)
     wait_for(lambda: sites.json("mirror", "list", old)[0]["has_reported"], "the mirror's word")
@@ -85,17 +87,18 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.serve("old", "--listen", old)
     with pytest.raises(OSError, match="Read-only"):
         (sites.mountpoint / "late").touch()
-    found = sites.standing(old)
-    assert (found["replaced_by_cluster"], found["replaced_at"]) == (known["cluster"], promoted["index"])
+    status = sites.standing(old)
+    assert (status["replaced_by_cluster"], status["replaced_at"]) == (mirror_info["cluster"], promoted["index"])
     lost = [json.loads(line) for line in sites.ok("mirror", "lost", old, "--json").splitlines()]
-    assert [(one["op"], one["path"], one["new_path"]) for one in lost] == [
+    assert [(change["op"], change["path"], change["new_path"]) for change in lost] == [
         ("create", "/lost", None),
         ("commit_slices", "/lost", None),
         ("rename", "/kept", "/moved"),
     ]
     sites.ok("umount", sites.mountpoint)
 
-    if os.geteuid() == 0:  # a service user's directory, which root must rename although it guards it against links
+    if os.geteuid() == 0:
+        # Root guards against links in a service user's directory, but must still be able to rename it.
         os.chown(home / "old", 4321, 4321)
     sites.ok("mirror", "demote", "--data", home / "old", "--name", "o", "--listen", old)
     report = (home / f"old.lost-{promoted['index']}.jsonl").read_text()
@@ -104,11 +107,11 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.serve("old")
     sites.await_mirror(old)
 
-    sites.ok("mirror", "create", "--replace", "--data", home / "old")  # as one that is too far behind
+    sites.ok("mirror", "create", "--replace", "--data", home / "old")  # the remedy for a mirror that is too far behind
     assert (home / "old.old-2" / "state").is_dir()
     sites.serve("old")
     sites.await_mirror(old)
-    assert len(sites.json("mirror", "list", new)) == 1  # the one before is forgotten
+    assert len(sites.json("mirror", "list", new)) == 1  # the replaced mirror is no longer listed
     assert json.loads(sites.ok("mirror", "promote", old, "--yes", "--json"))["complete"]
     sites.ok("mount", "-d", f"keel://{old}/home", sites.mountpoint)
     assert (sites.mountpoint / "kept").read_text() == "kept"
@@ -117,7 +120,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
 
 
 @pytest.mark.full
-def test_a_mirror_and_a_new_node_of_a_cluster_of_up_get_certificates_that_it_trusts(sites: Sites) -> None:
+def test_a_mirror_and_a_node_added_to_an_up_cluster_get_trusted_certificates(sites: Sites) -> None:
     url = sites.up(3)
     sites.ok("mirror", "create", "--source", url, "--data", sites.home / "new", "--name", "m", "--listen", sites.new)
     sites.ok("cluster", "add", url, "--data", sites.home / "old", "--name", "n4", "--listen", sites.old)

@@ -1,4 +1,4 @@
-"""What real mounts tell about themselves: reports, metrics, `keelfs client profile`, `keelfs client log` and traces."""
+"""The statistics of real mounts: reports, metrics, `keelfs client profile`, `keelfs client log` and traces."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def rows(facts: Any, kind: str) -> dict[str, Any]:
 def logging(home: Path, path: Path, *options: object) -> Iterator[Callable[[], list[str]]]:
     """Runs `keelfs client log`. Yields a function that returns its complete lines so far."""
     out, err = home / "log.out", home / "log.err"
-    with open(os.devnull, "rb") as nothing, out.open("wb") as lines, err.open("wb") as messages:
+    with open(os.devnull, "rb") as devnull, out.open("wb") as lines, err.open("wb") as messages:
         words = [str(word) for word in ("client", "log", path, *options)]
-        process = zygote().start(words, os.environ, "", (nothing.fileno(), lines.fileno(), messages.fileno()))
+        process = zygote().start(words, os.environ, "", (devnull.fileno(), lines.fileno(), messages.fileno()))
     try:
         wait_for(lambda: "Ctrl-C" in err.read_text(), "keelfs client log to begin")
         yield lambda: out.read_text().split("\n")[:-1]
@@ -121,17 +121,20 @@ def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], ho
         with pytest.raises(OSError, match="not empty"):
             here.rmdir()
         wait_for(lambda: any('"rmdir"' in line for line in lines()), "the last operation")
-    found = [json.loads(line) for line in lines()]
-    seen = {(one["operation"], one["result"], os.path.relpath(one["path"], here), one["target"], one["bytes"]) for one in found}
-    assert seen >= {("write", "ok", str(number), "", 5) for number in range(100)}
-    assert seen >= {("lookup", "ENOENT", "7", "", 0), ("rename", "ok", "0", f"{here}/new", 0)}
-    assert seen >= {("setxattr", "ok", "older", "", 0), ("rmdir", "ENOTEMPTY", ".", "", 0)}
-    assert not any(one["operation"] == "mkdir" for one in found)
-    assert {(one["pid"], one["uid"]) for one in found if one["operation"] == "create"} == {(os.getpid(), 0)}
+    records = [json.loads(line) for line in lines()]
+    summaries = {
+        (record["operation"], record["result"], os.path.relpath(record["path"], here), record["target"], record["bytes"])
+        for record in records
+    }
+    assert summaries >= {("write", "ok", str(number), "", 5) for number in range(100)}
+    assert summaries >= {("lookup", "ENOENT", "7", "", 0), ("rename", "ok", "0", f"{here}/new", 0)}
+    assert summaries >= {("setxattr", "ok", "older", "", 0), ("rmdir", "ENOTEMPTY", ".", "", 0)}
+    assert not any(record["operation"] == "mkdir" for record in records)
+    assert {(record["pid"], record["uid"]) for record in records if record["operation"] == "create"} == {(os.getpid(), 0)}
 
 
-def test_a_rename_into_the_root_has_its_path(mount: tuple[Path, str], home: Path) -> None:
-    """The kernel has its own number for the root."""
+def test_the_log_shows_the_target_of_a_rename_into_the_root(mount: tuple[Path, str], home: Path) -> None:
+    """The root is a special case, because the kernel's node ID for it is not its inode number."""
     path = mount[0]
     (old := path / f"old-{path.name}").touch()
     with logging(home, path, "--json", "--operation", "rename") as lines:
@@ -152,7 +155,7 @@ def test_top_names_the_user_and_the_job(here: Path) -> None:
         wait_for(is_named, "the job in the view", every_s=1)
 
 
-def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
+def test_log_and_profile_apply_filters_and_escape_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
     here.chmod(0o777)
     with logging(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:
         (here / "of-root").touch()
@@ -168,8 +171,7 @@ def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path)
 
 
 @pytest.mark.full
-def test_a_profile_knows_the_past(cluster: Cluster, here: Path) -> None:
-    """The program has ended, and its files are gone."""
+def test_a_profile_includes_exited_processes_and_deleted_files(cluster: Cluster, here: Path) -> None:
     work = "import os\nfor n in range(300): open(f'f{n}', 'w').write('x'); os.unlink(f'f{n}')"
     subprocess.run([sys.executable, "-Ic", work], cwd=here, check=True)
     facts = profile(cluster.mountpoint, "--operation", "write", "--by", "process", "--by", "directory", "--by", "user")
@@ -178,7 +180,7 @@ def test_a_profile_knows_the_past(cluster: Cluster, here: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_mount_that_waits_for_its_server_says_so(cluster: Cluster, here: Path, home: Path) -> None:
+def test_log_and_profile_show_a_request_that_waits_for_the_server(cluster: Cluster, here: Path, home: Path) -> None:
     (here / "f").touch()
     cluster.freeze("n1")
     try:
@@ -195,7 +197,7 @@ def test_a_mount_that_waits_for_its_server_says_so(cluster: Cluster, here: Path,
 
 
 @pytest.mark.full
-def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, moto: int) -> None:
+def test_store_errors_are_reported_while_the_mount_still_retries(cluster: Cluster, moto: int) -> None:
     with contextlib.ExitStack() as stack:
         proxy = stack.enter_context(Proxy(moto))
         bucket = stack.enter_context(contextlib.closing(Bucket(moto, proxy.port)))
@@ -214,35 +216,35 @@ def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, m
         cluster.unmount("s3")
 
 
-def test_other_users_learn_nothing_even_if_the_socket_is_open(cluster: Cluster) -> None:
+def test_the_statistics_socket_refuses_other_users_even_with_mode_666(cluster: Cluster) -> None:
     path = statistics_socket_path(cluster.mountpoint)
     assert path.stat().st_mode & 0o777 == 0o600
-    asking = (
+    script = (
         f"import os, socket; os.setuid({NOBODY}); line = socket.socket(socket.AF_UNIX); line.connect({str(path)!r})\n"
         """try: line.sendall(b'{"ask": "report"}\\n'); print(len(line.recv(100)))\nexcept ConnectionError: print(0)"""
     )
     path.chmod(0o666)
     try:
-        assert subprocess.run([sys.executable, "-Ic", asking], capture_output=True, check=True).stdout == b"0\n"
+        assert subprocess.run([sys.executable, "-Ic", script], capture_output=True, check=True).stdout == b"0\n"
     finally:
         path.chmod(0o600)
 
 
-def test_root_finds_the_mount_of_another_user_and_a_third_one_is_refused(
+def test_root_but_no_other_user_can_read_the_statistics_of_a_users_mount(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user, mountpoint = 1_000_000 + os.getpid(), Path("/mnt/theirs")
     monkeypatch.setattr(live_statistics, "mount_of", lambda path: MountTableEntry(mountpoint, "", user=user))
-    theirs = Path(f"/tmp/keelfs-{user}")
-    theirs.mkdir()
+    user_dir = Path(f"/tmp/keelfs-{user}")
+    user_dir.mkdir()
     try:
-        statistics_socket_path(mountpoint, theirs).symlink_to(statistics_socket_path(cluster.mountpoint))
-        with pytest.raises(ClientError, match="offers no statistics"):  # anybody may create that name
+        statistics_socket_path(mountpoint, user_dir).symlink_to(statistics_socket_path(cluster.mountpoint))
+        with pytest.raises(ClientError, match="offers no statistics"):  # not trusted until the user owns it
             report_of(mountpoint)
-        os.chown(theirs, user, user)
+        os.chown(user_dir, user, user)
         assert report_of(mountpoint).version == __version__
     finally:
-        shutil.rmtree(theirs)
+        shutil.rmtree(user_dir)
     monkeypatch.setattr(os, "geteuid", lambda: NOBODY)
     with pytest.raises(ClientError, match="run the command as that user"):
         report_of(mountpoint)
@@ -250,14 +252,16 @@ def test_root_finds_the_mount_of_another_user_and_a_third_one_is_refused(
 
 
 @pytest.mark.full
-def test_without_statistics_the_commands_say_why(cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_log_explains_that_statistics_are_disabled(
+    cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(cluster.env, "KEELFS_STATISTICS", "0")
     address = f"127.0.0.1:{free_port_pair()}"
     path = cluster.mount("silent", "--metrics", address)
     (path / "works").write_text("yes")
     assert not any("duration" in name for name in scrape(address))
-    done = keelfs("client", "log", path, check=False)
-    assert (done.returncode, "KEELFS_STATISTICS=0" in done.stderr) == (11, True)
+    process = keelfs("client", "log", path, check=False)
+    assert (process.returncode, "KEELFS_STATISTICS=0" in process.stderr) == (11, True)
     with pytest.raises(ClientError, match="not on a KeelFS mount"):
         report_of(home)
     cluster.unmount("silent")
@@ -268,7 +272,7 @@ def test_without_statistics_the_commands_say_why(cluster: Cluster, home: Path, m
 
 @contextlib.contextmanager
 def collector() -> Iterator[tuple[str, list[Any]]]:
-    """An OTLP/HTTP receiver: its URL, and the ResourceSpans that it gets."""
+    """Run an OTLP/HTTP receiver. Yield its URL and the list of the ResourceSpans that it receives."""
     messages = pytest.importorskip("opentelemetry.proto.collector.trace.v1.trace_service_pb2")
     received: list[Any] = []
 
@@ -290,7 +294,7 @@ def collector() -> Iterator[tuple[str, list[Any]]]:
 
 
 def values(attributes: Any) -> dict[str, Any]:
-    return {one.key: one.value.string_value or one.value.int_value for one in attributes}
+    return {attribute.key: attribute.value.string_value or attribute.value.int_value for attribute in attributes}
 
 
 def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -306,8 +310,10 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
             finally:
                 cluster.thaw("n1")
 
-        def slowly(name: str) -> None:
-            """This thread makes the call. The mount cannot find the process of a thread that ends at once."""
+        def slow_fsync(name: str) -> None:
+            """Make a slow fsync in this thread, because the mount cannot find the process of a thread that exits
+            immediately.
+            """
             with (path / name).open("wb", buffering=0) as file, ThreadPoolExecutor(1) as other:
                 file.write(bytes(100_000))
                 cluster.freeze("n1")
@@ -316,16 +322,16 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
                 thawing.result()
 
         def spans() -> list[Any]:
-            return [span for one in received for scope in one.scope_spans for span in scope.spans]
+            return [span for resource in received for scope in resource.scope_spans for span in scope.spans]
 
-        slowly("slow\udcff")
+        slow_fsync("slow\udcff")
         wait_for(lambda: any(span.name == "fsync" for span in spans()), "the trace")
     (fsync,) = (span for span in spans() if span.name == "fsync")
     assert values(fsync.attributes).items() >= {"file.path": f"{path}/slow\\udcff", "process.pid": os.getpid()}.items()
     assert values(received[0].resource.attributes).items() >= {"service.name": "ours", "keelfs.volume": "test"}.items()
     assert [span.name for span in spans() if span.parent_span_id == fsync.span_id] == ["object store", "metadata service"]
     assert all(span.end_time_unix_nano - span.start_time_unix_nano >= 3e8 for span in spans() if not span.parent_span_id)
-    slowly("lost")
+    slow_fsync("lost")
     wait_for(lambda: "the collector takes no traces" in cluster.log("traced"), "a warning")
     cluster.unmount("traced")
 
@@ -340,7 +346,9 @@ async def test_only_the_slowest_of_many_operations_are_traced() -> None:
     from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
     from keelfs.metrics.tracing import Spans
 
-    provider, exported, times = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter(), iter((1.1, 1.9, 2.0))
+    provider = TracerProvider(shutdown_on_exit=False)
+    exported = InMemorySpanExporter()
+    times = iter((1.1, 1.9, 2.0))
     provider.add_span_processor(SimpleSpanProcessor(exported))
     spans = Spans(provider.get_tracer("test"), lambda: next(times))
     batch = OperationBatch(

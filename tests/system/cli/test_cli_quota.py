@@ -1,4 +1,4 @@
-"""Quotas as users meet them: the commands, df, attributes, and what a program is told when nothing is left."""
+"""Quotas from a user's point of view: the commands, df, extended attributes, and the errors at a limit."""
 
 from __future__ import annotations
 
@@ -39,31 +39,33 @@ QUOTA = {
 
 @pytest.fixture
 def document() -> Callable[..., Any]:
-    """What a command says with --json."""
+    """Return a function that runs a command with --json and parses its output."""
 
     def read(*arguments: object) -> Any:
-        done = keelfs(*arguments, "--json", check=False)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        process = keelfs(*arguments, "--json", check=False)
+        assert process.returncode == 0, process.stderr
+        return json.loads(process.stdout)
 
     return read
 
 
 def sizes(path: Path) -> tuple[int, int]:
-    """What df says: total and available."""
-    found = os.statvfs(path)
-    return found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
+    """Return the total and the available bytes, as df shows them."""
+    stats = os.statvfs(path)
+    return stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize
 
 
 @pytest.mark.full
-def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
-    made = document("quota", "set", here, "--bytes", "1MiB", "--inodes", "1k", "--soft-bytes", "512KiB", "--grace", "1h")
-    assert made.keys() == QUOTA.keys()
-    assert all(isinstance(made[key], kind) for key, kind in QUOTA.items())
-    assert made["path"] == f"/{here.name}"
+def test_a_directory_quota_is_set_enforced_resized_and_removed(
+    document: Callable[..., Any], cluster: Cluster, here: Path
+) -> None:
+    quota = document("quota", "set", here, "--bytes", "1MiB", "--inodes", "1k", "--soft-bytes", "512KiB", "--grace", "1h")
+    assert quota.keys() == QUOTA.keys()
+    assert all(isinstance(quota[key], kind) for key, kind in QUOTA.items())
+    assert quota["path"] == f"/{here.name}"
     limits = {"bytes": MIB, "inodes": 1000, "soft_bytes": MIB // 2, "soft_inodes": 0, "grace_s": 3600}
-    assert made["limits"] == limits | {"trash_bytes": 0, "trash_inodes": 0}
-    assert made["trash"] == {"bytes_used": 0, "inodes_used": 0, "bytes_max": MIB, "inodes_max": 1000}
+    assert quota["limits"] == limits | {"trash_bytes": 0, "trash_inodes": 0}
+    assert quota["trash"] == {"bytes_used": 0, "inodes_used": 0, "bytes_max": MIB, "inodes_max": 1000}
     assert sizes(here) == (MIB, MIB)
     assert sizes(cluster.mountpoint)[0] > 1 << 40
     url = f"{cluster.url}/{here.name}"
@@ -73,23 +75,23 @@ def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], clu
 
     with (here / "f").open("wb", buffering=0) as file:
         file.write(bytes(1000 << 10))
-        assert file.write(bytes(100 << 10)) == 24 << 10  # what fits
+        assert file.write(bytes(100 << 10)) == 24 << 10  # a short write, up to the limit
         with pytest.raises(OSError, match="quota") as full:
             file.write(b"x")
         assert full.value.errno == errno.EDQUOT
         file.seek(0)
-        assert file.write(b"y" * 5000) == 5000  # nothing new
+        assert file.write(b"y" * 5000) == 5000  # an overwrite needs no new space
     assert (here / "f").read_bytes() == b"y" * 5000 + bytes(MIB - 5000)
-    found = document("quota", "get", url)
-    assert (found["bytes_used"], found["files"]) == (MIB, 1)
-    assert 3500 < found["grace_left_s"] <= 3600
+    usage = document("quota", "get", url)
+    assert (usage["bytes_used"], usage["files"]) == (MIB, 1)
+    assert 3500 < usage["grace_left_s"] <= 3600
     assert os.getxattr(here, "keel.rsize") == b"%d" % MIB
     assert os.getxattr(here, "keel.quota").startswith(b"bytes=1048576 inodes=1000 ")
     assert os.listxattr(here) == []
 
     document("quota", "set", url, "--bytes", "2MiB")
     (here / "g").write_bytes(bytes(MIB))
-    document("quota", "set", here, "--bytes", "600KiB")  # less than there is
+    document("quota", "set", here, "--bytes", "600KiB")  # below the current usage
     (here / "f").unlink()
     with pytest.raises(OSError, match="quota"):
         (here / "h").write_bytes(b"x")
@@ -98,11 +100,13 @@ def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], clu
 
 
 @pytest.mark.full
-def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+def test_user_quotas_and_default_group_quotas_are_listed_and_enforced(
+    document: Callable[..., Any], cluster: Cluster, here: Path
+) -> None:
     document("quota", "set", cluster.url, "--user", "4001", "--bytes", "8KiB")
     document("quota", "set", here, "--default-group", "--inodes", "1")
-    listed = document("quota", "list", here)
-    assert [(one["kind"], one["number"]) for one in listed] == [("user", 4001), ("group", 2**32 - 1)]
+    quotas = document("quota", "list", here)
+    assert [(quota["kind"], quota["number"]) for quota in quotas] == [("user", 4001), ("group", 2**32 - 1)]
     (here / "mine").write_bytes(bytes(8192))
     os.chown(here / "mine", 4001, 4002)
     assert document("quota", "get", here, "--group", "4002")["inherited"]
@@ -112,10 +116,10 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     os.chown(here / "more", 4001, -1)
     with pytest.raises(OSError, match="quota"), (here / "more").open("wb", buffering=0) as file:
         file.write(b"x")
-    assert any(one["number"] == 4002 for one in document("quota", "list", here, "--all"))
-    people = keelfs("quota", "list", here, check=False).stdout
-    assert re.search(r"user 4001 .* 8194 ", people)  # the limit of inodes that 8 KiB imply
-    assert "new groups" in people
+    assert any(quota["number"] == 4002 for quota in document("quota", "list", here, "--all"))
+    table = keelfs("quota", "list", here, check=False).stdout
+    assert re.search(r"user 4001 .* 8194 ", table)  # the limit of inodes that 8 KiB imply
+    assert "new groups" in table
     document("quota", "unset", here, "--user", "4001")
     document("quota", "unset", here, "--default-group")
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
@@ -141,7 +145,9 @@ def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any],
 
 
 @pytest.mark.full
-def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+def test_a_volumes_capacity_can_be_lowered_enforced_and_removed(
+    document: Callable[..., Any], cluster: Cluster, here: Path
+) -> None:
     used = document("volume", "show", cluster.url)["bytes_used"]
     assert re.search(r"capacity_inodes +270336\n", keelfs("volume", "set", cluster.url, "--capacity", "1GiB").stdout)
     changed = document("volume", "set", cluster.url, "--capacity", str(used + MIB), "--inodes", "1M")
@@ -156,63 +162,63 @@ def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Clust
     (here / "g").write_bytes(bytes(MIB))
 
 
-def test_a_mapping_that_does_not_fit_is_told_of(document: Callable[..., Any], here: Path) -> None:
-    """The kernel writes pages behind: what it could not store it has to tell by msync or fsync."""
+def test_msync_fails_if_mapped_writes_exceed_the_quota(document: Callable[..., Any], here: Path) -> None:
+    """The kernel writes dirty pages back later, so it can only report the failure through msync or fsync."""
     document("quota", "set", here, "--bytes", "64KiB")
     with (here / "f").open("w+b", buffering=0) as file:
         file.truncate(256 << 10)
         with mmap.mmap(file.fileno(), 256 << 10) as pages:
             pages[:] = b"m" * (256 << 10)
-            with pytest.raises(OSError):  # noqa: PT011  # EIO or EDQUOT, as the kernel likes
+            with pytest.raises(OSError):  # noqa: PT011  # EIO or EDQUOT, depending on the kernel
                 pages.flush()
     document("quota", "unset", here)
 
 
-def test_a_tree_in_sum_and_by_its_largest(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+def test_file_summary_shows_totals_and_the_largest_entries(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     (here / "a/b").mkdir(parents=True)
     (here / "a/b/big").write_bytes(bytes(50_000))
     (here / "small").write_bytes(b"x")
     (here / "link").symlink_to("small")
-    found = document("file", "summary", here, "--depth", "3", "--limit", "1")
-    assert (found["bytes"], found["files"], found["dirs"], found["truncated"]) == (53248 + 4096, 3, 2, False)
-    largest, others = found["entries"]
+    summary = document("file", "summary", here, "--depth", "3", "--limit", "1")
+    assert (summary["bytes"], summary["files"], summary["dirs"], summary["truncated"]) == (53248 + 4096, 3, 2, False)
+    largest, others = summary["entries"]
     assert (largest["name"], largest["type"], largest["bytes"]) == ("a", "directory", 53248)
     assert largest["entries"][0]["entries"][0]["name"] == "big"
     assert (others["name"], others["files"]) == (None, 2)
     assert document("file", "summary", f"{cluster.url}/{here.name}", "--depth", "0")["entries"] == []
-    people = keelfs("file", "summary", here, "--limit", "1", check=False).stdout
-    assert "a/" in people
-    assert "(all others)" in people
+    table = keelfs("file", "summary", here, "--limit", "1", check=False).stdout
+    assert "a/" in table
+    assert "(all others)" in table
 
 
-def test_all_accounts_are_right(document: Callable[..., Any], here: Path) -> None:
+def test_quota_check_finds_no_wrong_account(document: Callable[..., Any], here: Path) -> None:
     (here / "f").write_bytes(b"x")
-    found = document("quota", "check", here)
-    assert found["wrong"] == []
-    assert found["accounts"] > 3
+    report = document("quota", "check", here)
+    assert report["wrong"] == []
+    assert report["accounts"] > 3
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("words", "message"),
     [
-        (("set", "{here}"), "say what to limit"),
+        (("set", "{here}"), "give a limit"),
         (("set", "{here}", "--user", "1", "--group", "1", "--bytes", "1"), "name one of"),
         (("set", "{here}", "--user", "nobody at all", "--bytes", "1"), "give its number"),
         (("get", "/"), "not on a KeelFS mount"),
         (("set", "{here}", "--inodes", "many"), "not a count"),
     ],
 )
-def test_wrong_words(here: Path, words: tuple[str, ...], why: str) -> None:
-    done = keelfs("quota", *[word.format(here=here) for word in words], check=False)
-    assert done.returncode == ExitCode.USAGE
-    assert why in done.stderr
+def test_invalid_quota_arguments_are_usage_errors(here: Path, words: tuple[str, ...], message: str) -> None:
+    process = keelfs("quota", *[word.format(here=here) for word in words], check=False)
+    assert process.returncode == ExitCode.USAGE
+    assert message in process.stderr
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 def test_one_user_does_not_use_up_anothers_share_of_the_upload_limit(cluster: Cluster, here: Path, driver: str) -> None:
-    """Each block takes minutes of the limit."""
+    """One block uses up minutes of the limit, so the second user would time out if it were charged for the first."""
     here.chmod(0o777)
     mount = cluster.mount(f"limited-{driver}", "--driver", driver, "--upload-limit", "16KiB")
     for uid in (4021, 4022):

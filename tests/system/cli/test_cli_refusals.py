@@ -21,7 +21,7 @@ from tests.kit.waiting import wait_for
 
 @pytest.fixture(scope="module", autouse=True)
 def _precious(cluster: Cluster) -> Iterator[None]:
-    """Nothing is lost by anything that is refused in this module."""
+    """Check that none of the refused commands in this module loses data or leaves a session behind."""
     (cluster.mountpoint / "precious").write_bytes(b"still here" * 100)
     yield
     assert (cluster.mountpoint / "precious").read_bytes() == b"still here" * 100
@@ -29,41 +29,41 @@ def _precious(cluster: Cluster) -> Iterator[None]:
     wait_for(lambda: [mount["connected"] for mount in cluster.status()["sessions"]] == [True], "the end of other sessions")
 
 
-def refusal(done: subprocess.CompletedProcess[str]) -> str:
-    """The message of a command that was refused: one, and for people."""
-    text = done.stderr
-    assert done.returncode != 0, f"it was not refused: {done.stdout}{text}"
+def refusal(process: subprocess.CompletedProcess[str]) -> str:
+    """Assert that the command failed with a single readable error, and return its stderr with normalized whitespace."""
+    text = process.stderr
+    assert process.returncode != 0, f"it was not refused: {process.stdout}{text}"
     assert "Traceback" not in text
     assert "this is a bug" not in text
-    assert done.stdout == ""
+    assert process.stdout == ""
     assert len([line for line in text.splitlines() if line.startswith("keelfs: ") or "Error" in line]) == 1, text
     return " ".join(text.replace("│", " ").split())
 
 
 class Refused(Protocol):
-    """The command is refused with this exit code, and says this."""
+    """Runs a command, and asserts that it fails with the exit code `code` and with `expected` in its message."""
 
-    def __call__(self, code: int, says: str, *arguments: object, env: Mapping[str, str] | None = None) -> None: ...
+    def __call__(self, code: int, expected: str, *arguments: object, env: Mapping[str, str] | None = None) -> None: ...
 
 
 @pytest.fixture
 def refused() -> Refused:
-    def check(code: int, says: str, *arguments: object, env: Mapping[str, str] | None = None) -> None:
-        done = keelfs(*arguments, env=env, check=False)
-        message = refusal(done)
-        assert done.returncode == code, message
-        assert says in message
+    def check(code: int, expected: str, *arguments: object, env: Mapping[str, str] | None = None) -> None:
+        process = keelfs(*arguments, env=env, check=False)
+        message = refusal(process)
+        assert process.returncode == code, message
+        assert expected in message
 
     return check
 
 
 @pytest.fixture
 def server_refused(refused: Refused) -> Callable[..., None]:
-    """The same for a server on this data directory."""
+    """Like `refused`, but for `keelfs server` on a given data directory."""
 
-    def check(code: int, says: str, data: Path, *options: object) -> None:
+    def check(code: int, expected: str, data: Path, *options: object) -> None:
         listen = () if "--listen" in options else ("--listen", f"127.0.0.1:{free_port_pair()}")
-        refused(code, says, "server", "--data", data, *listen, *options)
+        refused(code, expected, "server", "--data", data, *listen, *options)
 
     return check
 
@@ -88,16 +88,16 @@ URLS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("url", URLS)
-def test_a_url_that_is_none(url: str, home: Path) -> None:
-    done = keelfs("mount", url, home, check=False)
-    message = refusal(done)
-    assert done.returncode == 2
+def test_mount_refuses_an_invalid_url_without_echoing_its_password(url: str, home: Path) -> None:
+    process = keelfs("mount", url, home, check=False)
+    message = refusal(process)
+    assert process.returncode == 2
     assert URLS[url] in message
     assert "geheim" not in message
 
 
 @pytest.mark.full
-def test_no_server(refused: Refused, home: Path) -> None:
+def test_commands_exit_with_11_if_no_server_answers(refused: Refused, home: Path) -> None:
     url = f"keel://127.0.0.1:{free_port_pair()}/v"
     refused(11, "Is the server running", "mount", url, home)
     refused(11, "Is the server running", "mount", "-d", url, home)
@@ -116,13 +116,13 @@ def test_no_server(refused: Refused, home: Path) -> None:
     assert not (home / "o").exists()
 
 
-def test_the_admin_port_is_not_for_mounts(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_mount_refuses_the_admin_port(refused: Refused, cluster: Cluster, home: Path) -> None:
     host, _, port = cluster.address.rpartition(":")
     refused(1, "is not the port for clients of a KeelFS server. Use", "mount", f"keel://{host}:{int(port) + 1}/test", home)
 
 
 @pytest.mark.full
-def test_a_volume_that_does_not_exist(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_commands_report_a_missing_volume_or_directory(refused: Refused, cluster: Cluster, home: Path) -> None:
     url = f"keel://{cluster.address}/typo"
     refused(10, "no volume", "mount", url, home)
     refused(10, "no volume", "mount", "-d", url, home)
@@ -138,7 +138,7 @@ def test_a_volume_that_does_not_exist(refused: Refused, cluster: Cluster, home: 
     refused(10, "not-a-directory", "mount", f"{cluster.url}/precious", home)
 
 
-def test_what_is_on_no_mount(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_gc_and_compact_refuse_invalid_paths_and_durations(refused: Refused, cluster: Cluster, home: Path) -> None:
     for verb in ("gc", "compact"):
         refused(2, "not on a KeelFS mount", verb, home)
     refused(1, "No such file", "compact", cluster.mountpoint / "missing")
@@ -149,7 +149,7 @@ def test_what_is_on_no_mount(refused: Refused, cluster: Cluster, home: Path) -> 
 
 
 @pytest.mark.full
-def test_a_mountpoint_where_one_cannot_mount(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_mount_refuses_an_unusable_mountpoint(refused: Refused, cluster: Cluster, home: Path) -> None:
     (home / "file").touch()
     (home / "full").mkdir()
     (home / "full/something").touch()
@@ -160,13 +160,13 @@ def test_a_mountpoint_where_one_cannot_mount(refused: Refused, cluster: Cluster,
         home / "full": "is not empty (it holds 'something'",
         cluster.mountpoint: "already a mount",
     }
-    for mountpoint, says in cases.items():
-        refused(1, says, "mount", cluster.url, mountpoint)
+    for mountpoint, expected in cases.items():
+        refused(1, expected, "mount", cluster.url, mountpoint)
     refused(1, "not empty", "mount", "-d", cluster.url, home / "full")
     assert os.listdir(home / "full") == ["something"]
 
 
-def test_nonempty_says_that_it_is_meant(cluster: Cluster, home: Path) -> None:
+def test_the_nonempty_option_allows_mounting_over_existing_files(cluster: Cluster, home: Path) -> None:
     (home / "full").mkdir()
     (home / "full/something").touch()
     keelfs("mount", "-d", cluster.url, home / "full", "-o", "nonempty")
@@ -176,7 +176,7 @@ def test_nonempty_says_that_it_is_meant(cluster: Cluster, home: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_mountpoint_whose_process_has_died(refused: Refused, cluster: Cluster) -> None:
+def test_mount_refuses_a_dead_mountpoint_until_it_is_unmounted(refused: Refused, cluster: Cluster) -> None:
     path = cluster.mount("dead")
     cluster.mounts.pop("dead").kill()
     with pytest.raises(OSError, match="not connected"):
@@ -188,7 +188,9 @@ def test_a_mountpoint_whose_process_has_died(refused: Refused, cluster: Cluster)
     cluster.unmount("dead")
 
 
-def test_unmounting_what_is_no_mount_or_in_use(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_umount_refuses_a_busy_mount_and_a_path_that_is_not_a_keelfs_mount(
+    refused: Refused, cluster: Cluster, home: Path
+) -> None:
     refused(2, "is not a KeelFS mount", "umount", home)
     refused(2, "is not a KeelFS mount", "umount", home / "missing")
     refused(2, "is not a KeelFS mount", "umount", "/proc")
@@ -200,7 +202,7 @@ def test_unmounting_what_is_no_mount_or_in_use(refused: Refused, cluster: Cluste
 # --- options and settings
 
 
-def test_option_values_that_make_no_sense(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_invalid_mount_options_are_usage_errors(refused: Refused, cluster: Cluster, home: Path) -> None:
     mount = ("mount", cluster.url, home)
     refused(2, "'much' is not a size", *mount, "--cache-size", "much")
     refused(2, "keelfs: 'much' is not a size", *mount, "-d", "--cache-size", "much")
@@ -219,7 +221,7 @@ def test_option_values_that_make_no_sense(refused: Refused, cluster: Cluster, ho
 
 
 @pytest.mark.full
-def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_numbers_that_would_overflow_their_fields_are_refused(refused: Refused, cluster: Cluster, home: Path) -> None:
     quota = ("quota", "set", cluster.mountpoint)
     for number in ("18446744073709551616", "9223372036854775808", "9" * 400, "8192P"):
         refused(2, "is too large", *quota, "--bytes", number)
@@ -232,8 +234,8 @@ def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, h
 
 
 @pytest.mark.full
-def test_a_volume_does_not_wait_for_itself(refused: Refused, cluster: Cluster, home: Path) -> None:
-    """Its data, and the cache, are where no KeelFS mount is in the way."""
+def test_a_store_may_not_be_on_a_keelfs_mount_or_hidden_by_one(refused: Refused, cluster: Cluster, home: Path) -> None:
+    """Otherwise a mount could deadlock by accessing its store through itself."""
     (home / "link").symlink_to(cluster.mountpoint)
     for path in (cluster.mountpoint, cluster.mountpoint / "new/objects", home / "link/objects"):
         refused(2, "is on the KeelFS mount", "volume", "set", cluster.url, "--store", f"file://{path}")
@@ -244,21 +246,21 @@ def test_a_volume_does_not_wait_for_itself(refused: Refused, cluster: Cluster, h
     refused(2, "the mount would hide", "mount", "-d", cluster.url, os.path.dirname(store), "-o", "nonempty")
 
 
-def test_a_file_in_the_place_of_a_directory_is_named_so(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_errors_say_when_a_path_has_the_wrong_file_type(refused: Refused, cluster: Cluster, home: Path) -> None:
     file = cluster.mountpoint / "precious"
     refused(1, "is not a directory", "file", "clone", file, file / "copy")
     refused(2, "which is not a file", "status", env={**os.environ, "KEELFS_CONFIG": str(home)})
     refused(2, "is not a directory", "backup", "restore", cluster.store, "--data", file, "--force")
 
 
-def fresh(home: Path) -> Path:
-    made = home / "mnt"
-    made.mkdir()
-    return made
+def new_mountpoint(home: Path) -> Path:
+    mountpoint = home / "mnt"
+    mountpoint.mkdir()
+    return mountpoint
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("cache_sise = '1GiB'", "cache_sise"),
         ("cache_size = [", "not valid TOML"),
@@ -271,25 +273,27 @@ def fresh(home: Path) -> Path:
         (None, "does not exist"),
     ],
 )
-def test_a_configuration_file_that_is_wrong(
-    refused: Refused, cluster: Cluster, home: Path, text: str | None, says: str
+def test_an_invalid_configuration_file_is_a_usage_error(
+    refused: Refused, cluster: Cluster, home: Path, text: str | None, expected: str
 ) -> None:
     path = home / "keelfs.toml"
     if text is not None:
         path.write_text(text)
-    refused(2, says, "mount", cluster.url, fresh(home), env={**os.environ, "KEELFS_CONFIG": str(path)})
+    refused(2, expected, "mount", cluster.url, new_mountpoint(home), env={**os.environ, "KEELFS_CONFIG": str(path)})
 
 
-def test_a_flag_wins_over_the_environment_and_that_over_the_file(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_arguments_override_the_environment_which_overrides_the_config_file(
+    refused: Refused, cluster: Cluster, home: Path
+) -> None:
     (home / "keelfs.toml").write_text("listen = '127.0.0.1:1'")
-    file = {**os.environ, "KEELFS_CONFIG": str(home / "keelfs.toml")}
-    refused(11, "127.0.0.1:2", "status", env=file)
-    refused(11, "127.0.0.1:4", "status", env={**file, "KEELFS_LISTEN": "127.0.0.1:3"})
-    assert keelfs("status", cluster.address, env={**file, "KEELFS_LISTEN": "127.0.0.1:3"}).returncode == 0
+    file_env = {**os.environ, "KEELFS_CONFIG": str(home / "keelfs.toml")}
+    refused(11, "127.0.0.1:2", "status", env=file_env)
+    refused(11, "127.0.0.1:4", "status", env={**file_env, "KEELFS_LISTEN": "127.0.0.1:3"})
+    assert keelfs("status", cluster.address, env={**file_env, "KEELFS_LISTEN": "127.0.0.1:3"}).returncode == 0
 
 
 @pytest.mark.full
-def test_format_refuses_what_no_volume_can_be(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_format_refuses_invalid_volume_settings(refused: Refused, cluster: Cluster, home: Path) -> None:
     new, store = f"keel://{cluster.address}/new", ("--store", f"file://{home}/objects")
     refused(1, "exists", "format", cluster.url, *store)
     refused(2, "starts with one of file://, s3://", "format", new, "--store", f"ftp://{home}")
@@ -306,24 +310,24 @@ def test_format_refuses_what_no_volume_can_be(refused: Refused, cluster: Cluster
 
 
 def volumes(cluster: Cluster) -> list[dict[str, object]]:
-    found: list[dict[str, object]] = json.loads(keelfs("volume", "list", cluster.address, "--json").stdout)
-    return found
+    listing: list[dict[str, object]] = json.loads(keelfs("volume", "list", cluster.address, "--json").stdout)
+    return listing
 
 
-def test_destroying_what_is_in_use(refused: Refused, cluster: Cluster) -> None:
+def test_destroying_a_volume_in_use_needs_force_and_confirmation(refused: Refused, cluster: Cluster) -> None:
     refused(1, "in use by ", "volume", "destroy", cluster.url, "--yes")
     refused(2, "only a part of volume", "volume", "destroy", f"{cluster.url}@v1", "--yes")
-    done = keelfs("volume", "destroy", cluster.url, check=False)
-    assert done.returncode == 1
-    assert "in use by " in done.stderr
-    assert "Destroy volume" not in done.stderr, "it is refused before it asks"
-    done = keelfs("volume", "destroy", cluster.url, "--force", check=False, said="n\n")
-    assert done.returncode == 1
-    assert "Destroy volume" in done.stderr
+    process = keelfs("volume", "destroy", cluster.url, check=False)
+    assert process.returncode == 1
+    assert "in use by " in process.stderr
+    assert "Destroy volume" not in process.stderr, "it is refused before it asks"
+    process = keelfs("volume", "destroy", cluster.url, "--force", check=False, said="n\n")
+    assert process.returncode == 1
+    assert "Destroy volume" in process.stderr
     assert (cluster.mountpoint / "precious").exists()
 
 
-def test_info_of_a_missing_file(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_file_info_refuses_missing_files_and_paths_outside_a_mount(refused: Refused, cluster: Cluster, home: Path) -> None:
     refused(2, "not on a KeelFS mount", "file", "info", home)
     refused(1, "No such file", "file", "info", cluster.mountpoint / "missing")
     refused(10, "", "file", "info", "987654321", "--url", cluster.url)
@@ -335,7 +339,7 @@ def test_info_of_a_missing_file(refused: Refused, cluster: Cluster, home: Path) 
 
 
 @pytest.mark.full
-def test_addresses_on_which_no_server_can_listen(
+def test_the_server_refuses_unusable_addresses_and_invalid_session_ttls(
     refused: Refused, server_refused: Callable[..., None], cluster: Cluster, home: Path
 ) -> None:
     taken = cluster.address
@@ -350,7 +354,9 @@ def test_addresses_on_which_no_server_can_listen(
     refused(3, "the port is taken", "server", "-d", "--data", home / "h", "--listen", taken)
 
 
-def test_data_directories_that_cannot_be_used(server_refused: Callable[..., None], cluster: Cluster, home: Path) -> None:
+def test_the_server_refuses_an_unusable_data_directory(
+    server_refused: Callable[..., None], cluster: Cluster, home: Path
+) -> None:
     (home / "file").touch()
     server_refused(4, "in use", cluster.home / "n1")
     server_refused(4, "file", home / "file")
@@ -360,16 +366,16 @@ def test_data_directories_that_cannot_be_used(server_refused: Callable[..., None
 
 @pytest.fixture
 def credentials(cluster: Cluster) -> dict[str, str]:
-    """Settings of another user, who was given the certificate of the one who runs the server."""
-    given = shutil.copytree(own_certificates.authority(), cluster.home / "nobody/certs")
-    for path in (given.parent, given, *given.iterdir()):
+    """The environment of the user nobody, with a copy of the administrator's certificate."""
+    certs = shutil.copytree(own_certificates.authority(), cluster.home / "nobody/certs")
+    for path in (certs.parent, certs, *certs.iterdir()):
         os.chown(path, 65534, 65534)
     files = {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"}
-    return {"HOME": str(given.parent)} | {f"KEELFS_TLS_{what}": str(given / name) for what, name in files.items()}
+    return {"HOME": str(certs.parent)} | {f"KEELFS_TLS_{kind}": str(certs / name) for kind, name in files.items()}
 
 
-def test_a_local_user_without_a_certificate_gets_nothing(refused: Refused, cluster: Cluster, home: Path) -> None:
-    """Root runs a server that was given no certificates. It makes its own: else every local user could act as root there."""
+def test_a_local_user_without_a_certificate_is_refused(refused: Refused, cluster: Cluster, home: Path) -> None:
+    """A server that was given no certificates creates its own. Otherwise every local user could act as root on it."""
     stranger = {**os.environ, "HOME": str(home)}
     refused(11, "may expect TLS", "volume", "list", cluster.address, env=stranger)
     refused(11, "may expect TLS", "mount", cluster.url, home, env=stranger)
@@ -377,8 +383,10 @@ def test_a_local_user_without_a_certificate_gets_nothing(refused: Refused, clust
 
 @pytest.mark.full
 @pytest.mark.needs("other-users")
-def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: dict[str, str]) -> None:
-    """Not root: neither its data directory nor its store nor its mountpoint is writable."""
+def test_commands_report_missing_file_permissions_of_a_non_root_user(
+    cluster: Cluster, home: Path, credentials: dict[str, str]
+) -> None:
+    """The user can write neither the data directory, nor the store, nor the mountpoint."""
 
     def as_nobody(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", sys.executable, "-m", "keelfs"]
@@ -390,15 +398,15 @@ def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: di
     if as_nobody("--version").returncode:
         pytest.skip("another user cannot run this Python")
     home.chmod(0o700)
-    done = as_nobody("server", "--data", home / "data", "--listen", f"127.0.0.1:{free_port_pair()}")
-    assert done.returncode == 4
-    assert "Permission denied" in refusal(done)
-    done = as_nobody("format", f"keel://{cluster.address}/new", "--store", f"file://{home}/objects")
-    assert done.returncode == 12
-    assert "Permission denied" in refusal(done)
-    done = as_nobody("mount", cluster.url, home / "mnt", "--cache-dir", "/tmp")
-    assert done.returncode == 1
-    assert "no permission" in refusal(done)
+    process = as_nobody("server", "--data", home / "data", "--listen", f"127.0.0.1:{free_port_pair()}")
+    assert process.returncode == 4
+    assert "Permission denied" in refusal(process)
+    process = as_nobody("format", f"keel://{cluster.address}/new", "--store", f"file://{home}/objects")
+    assert process.returncode == 12
+    assert "Permission denied" in refusal(process)
+    process = as_nobody("mount", cluster.url, home / "mnt", "--cache-dir", "/tmp")
+    assert process.returncode == 1
+    assert "no permission" in refusal(process)
     assert os.listdir(home) == []
 
 
@@ -423,30 +431,30 @@ def test_a_log_that_is_damaged_in_its_middle_is_refused_and_left_alone(
     server_refused: Callable[..., None], stopped: Path
 ) -> None:
     (path,) = [path for path in logs(stopped) if b"needle-150" in path.read_bytes()]
-    whole = path.read_bytes()
-    at = whole.index(b"needle-150")
-    damaged = whole[:at] + b"NEEDLE" + whole[at + 6 :]
+    original = path.read_bytes()
+    offset = original.index(b"needle-150")
+    damaged = original[:offset] + b"NEEDLE" + original[offset + 6 :]
     path.write_bytes(damaged)
     server_refused(5, "cannot be used", stopped)
     assert path.read_bytes() == damaged
-    # With the right bytes back, all of it is there.
-    path.write_bytes(whole)
+    # Once the original bytes are restored, no file is missing.
+    path.write_bytes(original)
     home = stopped.parent
-    with Cluster(home) as again:
-        again.server.start()
+    with Cluster(home) as restarted:
+        restarted.server.start()
         (home / "mnt").mkdir(exist_ok=True)
-        again.mount("mnt")
-        assert len(os.listdir(again.mountpoint)) == 300
+        restarted.mount("mnt")
+        assert len(os.listdir(restarted.mountpoint)) == 300
 
 
 @pytest.mark.full
-def test_a_state_that_is_none_is_refused(server_refused: Callable[..., None], stopped: Path) -> None:
+def test_the_server_refuses_a_corrupt_state_or_identity_file(server_refused: Callable[..., None], stopped: Path) -> None:
     for victim, content in (("state/data.mdb", b"no database" * 1000), ("state/data.mdb", b""), ("identity.json", b"{")):
         path = stopped / victim
-        whole = path.read_bytes()
+        original = path.read_bytes()
         path.write_bytes(content)
         server_refused(5, "cannot be used", stopped)
-        path.write_bytes(whole)
+        path.write_bytes(original)
     address = f"127.0.0.1:{free_port_pair()}"
     process = Process(["server", "--data", stopped, "--listen", address], stopped.parent / "again.log")
     process.start()

@@ -42,30 +42,30 @@ def top(cluster):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("keelfs_options", "find_options"),
     [("", ""), ("--name *.pt --larger 8K", "-name *.pt -size +8k"), ("--user root --group 0 --smaller 2", "-uid 0")],
 )
-def test_find_lists_what_find_1_lists(cluster, top, ours, theirs):
-    expected = subprocess.check_output(["find", top, "!", "-type", "d", *theirs.split(), "-print0"], text=True)
-    assert sorted(cluster.keelfs("find", top, "-0", *ours.split()).stdout.split("\0")) == sorted(expected.split("\0"))
+def test_keelfs_find_lists_the_same_files_as_unix_find(cluster, top, keelfs_options, find_options):
+    expected = subprocess.check_output(["find", top, "!", "-type", "d", *find_options.split(), "-print0"], text=True)
+    assert sorted(cluster.keelfs("find", top, "-0", *keelfs_options.split()).stdout.split("\0")) == sorted(expected.split("\0"))
 
 
-def test_a_user_learns_what_was_skipped_and_nothing_of_its_contents(cluster, top):
+def test_find_and_usage_report_skipped_directories_but_not_their_contents(cluster, top):
     cluster.keelfs("format", cluster.url_of("other"), "--store", f"file://{cluster.home}/other")
     cluster.keelfs("volume", "attach", "other", top / "joined")
-    found, used = (keelfs_as(ALICE, verb, top, "--json", check=False) for verb in ("find", "usage"))
-    for done in (found, used):
-        assert done.returncode == 1
-        assert f"{top}/closed: permission denied\nskipped {top}/joined: a junction to volume other" in done.stderr
-    assert sorted(json.loads(line)["size"] for line in found.stdout.splitlines()) == [1, 1, 8192, 8192]
-    rows = [(row["id"], row["bytes"], row["files"]) for row in json.loads(used.stdout)["rows"]]
+    find_run, usage_run = (keelfs_as(ALICE, verb, top, "--json", check=False) for verb in ("find", "usage"))
+    for process in (find_run, usage_run):
+        assert process.returncode == 1
+        assert f"{top}/closed: permission denied\nskipped {top}/joined: a junction to volume other" in process.stderr
+    assert sorted(json.loads(line)["size"] for line in find_run.stdout.splitlines()) == [1, 1, 8192, 8192]
+    rows = [(row["id"], row["bytes"], row["files"]) for row in json.loads(usage_run.stdout)["rows"]]
     assert rows == [(ALICE.uid, 12288, 2), (0, 0, 1)]
     assert keelfs_as(ALICE, "find", top / "joined").stdout == ""
     assert keelfs_as(ALICE, "usage", top, "--bucket", check=False).returncode == ExitCode.DENIED
     assert keelfs_as(BOB, "find", top / ".trash", "-l").stdout.endswith("-gone\n")
 
 
-def test_usage_as_csv_has_the_administrators_price(cluster, top):
+def test_usage_csv_computes_costs_from_the_configured_price(cluster, top):
     cluster.keelfs("volume", "set", cluster.url, "--price", "STANDARD=1024")
     first = next(csv.DictReader(cluster.keelfs("usage", cluster.url, "--by", "directory", "--csv").stdout.splitlines()))
     assert (first["name"], first["bytes"], first["monthly_cost"]) == ("./closed", "16384", "0.015625")
@@ -78,7 +78,7 @@ def new_volume(cluster, name, *options):
 
 
 @pytest.mark.full
-def test_each_byte_goes_to_the_first_part_that_keeps_it(cluster):
+def test_usage_counts_each_byte_in_the_first_category_that_keeps_it(cluster):
     top, url, _ = new_volume(cluster, "parts")
     for name, size in (("live", 2), ("trash", 3), ("snapshots", 4)):
         (top / name).write_bytes(bytes(size * MIB))
@@ -96,13 +96,13 @@ def test_each_byte_goes_to_the_first_part_that_keeps_it(cluster):
     assert [total[f"{part}_bytes"] / MIB for part in ("live", "trash", "snapshots", "backups", "deleting")] == [2, 3, 4, 5, 6]
 
 
-def work_in(directory, chance):
+def work_in(directory, rng):
     directory.mkdir()
     for number in range(60):
-        (directory / f"f{number}").write_bytes(chance.randbytes(chance.choice([100, 5000, 9000, 70_000])))
-    (directory / "large").write_bytes(chance.randbytes(chance.randrange(MIB, 3 * MIB)))
+        (directory / f"f{number}").write_bytes(rng.randbytes(rng.choice([100, 5000, 9000, 70_000])))
+    (directory / "large").write_bytes(rng.randbytes(rng.randrange(MIB, 3 * MIB)))
     files = sorted(path for path in directory.parent.glob("d*/*"))
-    for number, path in enumerate(chance.sample(files, 50)):
+    for number, path in enumerate(rng.sample(files, 50)):
         size = path.stat().st_size
         if number % 5 == 0:
             path.unlink()
@@ -113,7 +113,7 @@ def work_in(directory, chance):
         else:
             with path.open("r+b") as file:
                 for _ in range(2):
-                    os.pwrite(file.fileno(), chance.randbytes(chance.randrange(1, 90_000)), chance.randrange(size + 1))
+                    os.pwrite(file.fileno(), rng.randbytes(rng.randrange(1, 90_000)), rng.randrange(size + 1))
                     os.fsync(file.fileno())
 
 
@@ -129,13 +129,13 @@ def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, budget):
 
 def check_random_workload(cluster, seed):
     """Compare a new volume's usage with its store after random work, and return the usage. Odd seeds encrypt the volume."""
-    chance, key = random.Random(seed), cluster.home / f"{seed}.key"
+    rng, key = random.Random(seed), cluster.home / f"{seed}.key"
     cluster.keelfs("volume", "key", "create", key)
     top, url, store = new_volume(cluster, f"random{seed}", *(("--key-file", key) if seed % 2 else ()))
     steps = [("snapshot", "create", top, "s"), ("backup", "run", url)]
-    steps.insert(chance.randrange(3), ("file", "clone", top / "d0", top / "dclone"))
+    steps.insert(rng.randrange(3), ("file", "clone", top / "d0", top / "dclone"))
     for number, step in enumerate([*steps, ("file", "remove", top / "d1")]):
-        work_in(top / f"d{number}", chance)
+        work_in(top / f"d{number}", rng)
         cluster.keelfs(*step)
     cluster.unmount(top.name)
     cluster.keelfs("gc", url, "--delete", "--older-than", "0")

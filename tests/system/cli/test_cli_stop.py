@@ -1,4 +1,4 @@
-"""`keelfs down` ends everything that runs in a directory, however it was started or left behind."""
+"""`keelfs down` stops everything that runs in a directory, however it was started or orphaned."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from tests.kit.needs import require
 from tests.kit.real.cluster import keelfs
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("real_children")  # `down` asks which mount is a child of `up`
+pytestmark = pytest.mark.usefixtures("real_children")  # `down` checks which mount is a child of `up`
 
 
 @pytest.mark.full
-def test_up(home: Path) -> None:
-    said = keelfs("up", "--background", home / "data", home / "mnt").stderr
-    assert "a restore needs the recovery key" in said  # only its log had that
+def test_down_stops_the_mount_and_server_of_up_even_after_up_was_killed(home: Path) -> None:
+    up_stderr = keelfs("up", "--background", home / "data", home / "mnt").stderr
+    assert "a restore needs the recovery key" in up_stderr  # regression: only the log had this notice
     (home / "mnt" / "file").write_bytes(b"stays")
-    again = keelfs("up", "--background", home / "data", home / "other", check=False)
-    assert again.returncode != 0
-    assert "keelfs down" in again.stderr
+    second_up = keelfs("up", "--background", home / "data", home / "other", check=False)
+    assert second_up.returncode != 0
+    assert "keelfs down" in second_up.stderr
     keelfs("down", home / "data")
     assert not (home / "mnt").is_mount()
     assert holder(home / "data/meta/state/keelfs.lock") is None
-    assert "nothing runs" in keelfs("down", home / "data", check=False).stderr
+    assert "nothing is running" in keelfs("down", home / "data", check=False).stderr
 
     keelfs("up", "--background", home / "data", home / "mnt")
     assert (home / "mnt" / "file").read_bytes() == b"stays"
@@ -40,30 +40,30 @@ def test_up(home: Path) -> None:
     assert supervisor is not None
     os.kill(supervisor, signal.SIGKILL)
     wait_for(lambda: holder(home / "data/up.lock") is None, "the end of the supervisor")
-    ended = keelfs("down", home / "data").stderr
-    assert str(home / "mnt") in ended
-    assert "the server in" in ended
+    down_stderr = keelfs("down", home / "data").stderr
+    assert str(home / "mnt") in down_stderr
+    assert "the server in" in down_stderr
     assert not (home / "mnt").is_mount()
     assert holder(home / "data/meta/state/keelfs.lock") is None
 
 
-def test_a_directory_of_something_else(home: Path) -> None:
-    done = keelfs("down", home, check=False)
-    assert done.returncode == 2
-    assert "is not a directory of" in done.stderr
+def test_down_refuses_a_directory_that_is_not_from_keelfs(home: Path) -> None:
+    process = keelfs("down", home, check=False)
+    assert process.returncode == 2
+    assert "is not a directory of" in process.stderr
 
 
 @pytest.mark.full
-def test_nothing_is_stopped_while_another_mount_is_in_use(home: Path) -> None:
-    """Its programs would hang without the server."""
+def test_down_stops_nothing_while_another_mount_is_in_use(home: Path) -> None:
+    """The programs that use that mount would hang without the server."""
     keelfs("up", "--background", home / "data", home / "mnt")
     address = (home / "data" / "address").read_text().strip()
     (home / "second").mkdir()
     keelfs("mount", "--background", f"keel://{address}/main", home / "second")
     with open(home / "second" / "file", "w"):
-        done = keelfs("down", home / "data", check=False)
-        assert done.returncode != 0
-        assert "is in use" in done.stderr
+        process = keelfs("down", home / "data", check=False)
+        assert process.returncode != 0
+        assert "is in use" in process.stderr
         assert (home / "mnt").is_mount()
         assert (home / "second" / "file").exists()
     keelfs("down", home / "data")
@@ -72,8 +72,8 @@ def test_nothing_is_stopped_while_another_mount_is_in_use(home: Path) -> None:
 
 
 def mount_of(supervisor: int) -> int | None:
-    """The `keelfs mount` among the children of any of the supervisor's threads."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread has ended meanwhile
+    """Return the PID of the supervisor's `keelfs mount` child, which any of its threads may have started."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread has exited meanwhile
         for thread in Path(f"/proc/{supervisor}/task").iterdir():
             for pid in (thread / "children").read_text().split():
                 if b"\0keelfs\0mount\0" in Path(f"/proc/{pid}/cmdline").read_bytes():
@@ -85,13 +85,13 @@ def status_of(pid: int, field: str) -> str:
     return Path(f"/proc/{pid}/status").read_text().partition(f"\n{field}:")[2].split()[0]
 
 
-def awaits_sigterm(pid: int) -> bool:
+def has_pending_sigterm(pid: int) -> bool:
     return bool(int(status_of(pid, "ShdPnd"), 16) & 1 << signal.SIGTERM - 1)
 
 
 @contextlib.contextmanager
 def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
-    """`keelfs up` and its mount's process, as soon as that exists."""
+    """Start `keelfs up`, and yield its process and the PID of its mount as soon as that has been spawned."""
     require("fuse")
     words = [sys.executable, "-u", "-m", "keelfs", "up", home / "data", home / "mnt"]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as up:
@@ -102,8 +102,10 @@ def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
 
 
 @pytest.mark.full
-def test_a_second_sigterm_does_not_cut_the_stop_short(home: Path) -> None:
-    """A second `down` sends it. If `up` ended then, `down` would stop the server under a mount that still stores data."""
+def test_a_second_sigterm_does_not_interrupt_the_shutdown_of_up(home: Path) -> None:
+    """A second `down` sends this signal. If `up` exited then, `down` would stop the server while the mount still
+    stores data.
+    """
     with up_with_mount(home) as (up, mount):
         assert up.stdout is not None
         assert up.stdout.readline().startswith(b"keel://")
@@ -111,9 +113,9 @@ def test_a_second_sigterm_does_not_cut_the_stop_short(home: Path) -> None:
         try:
             wait_for(lambda: status_of(mount, "State") == "T", "the mount to pause")
             up.terminate()
-            wait_for(lambda: awaits_sigterm(mount), "the signal to the mount")
+            wait_for(lambda: has_pending_sigterm(mount), "the signal to the mount")
             up.terminate()
-            wait_for(lambda: not awaits_sigterm(up.pid), "the delivery of the second signal")
+            wait_for(lambda: not has_pending_sigterm(up.pid), "the delivery of the second signal")
         finally:
             os.kill(mount, signal.SIGCONT)
         up.wait()
@@ -133,8 +135,8 @@ def test_up_refuses_the_data_directory_of_a_server_and_down_stops_it(home: Path)
     """`up` would start a second, empty file system there, and `down` would no longer find the first server."""
     keelfs("server", "--background", "--data", home / "node", "--listen", f"127.0.0.1:{free_port_pair()}")
     assert holder(home / "node/state/keelfs.lock") is not None
-    done = keelfs("up", "--background", home / "node", check=False)
+    process = keelfs("up", "--background", home / "node", check=False)
     keelfs("down", home / "node")
-    assert done.returncode == 2
-    assert "keelfs server --data" in done.stderr
+    assert process.returncode == 2
+    assert "keelfs server --data" in process.stderr
     assert holder(home / "node/state/keelfs.lock") is None

@@ -16,7 +16,7 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[3]
 
 #: The machine is an overlay on this one. The units cannot see /home and /tmp, so the code appears below /opt.
-#: nspawn must read the console, or systemd blocks as soon as it is full.
+#: nspawn must read the console, or systemd blocks once the console's buffer is full.
 HOST = """
 cgroups=($(awk -v own=/keelfs.$SRANDOM '$3 == "cgroup2" || $4 ~ /name=systemd/ { print $2 own }' /proc/mounts))
 mkdir ${cgroups[@]}
@@ -129,5 +129,5 @@ def test_a_machine_that_boots_before_its_server_gets_its_mounts(tmp_path: Path) 
         (tmp_path / name).write_text(text)
     command = ["unshare", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", HOST, "host"]
     command += [ROOT, sysconfig.get_path("scripts"), sysconfig.get_path("purelib")]
-    done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-12000:]
+    process = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    assert process.returncode == 0, process.stdout[-12000:]

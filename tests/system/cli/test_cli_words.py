@@ -1,4 +1,4 @@
-"""What commands tell people: whole sentences, tables without escapes, and no bug where a permission is missing."""
+"""The wording of command output: complete sentences, tables without escape sequences, and plain permission errors."""
 
 from __future__ import annotations
 
@@ -28,20 +28,22 @@ from keelfs.protos.attr_layout import ATTR
 from tests.command_reference import COMMANDS
 
 
-def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_permission_error_is_not_reported_as_a_bug(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     def refuse(_names: Any) -> Any:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), "/data/meta/state/keelfs.lock")
 
     monkeypatch.setattr(main, "_load", refuse)
     monkeypatch.setattr(sys, "argv", ["keelfs", "down", "/data"])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         main.main()
-    assert ended.value.code == ExitCode.DENIED
-    said = capsys.readouterr().err
-    assert said == "keelfs: /data/meta/state/keelfs.lock: permission denied; run the command as the owner, or as root\n"
+    assert raised.value.code == ExitCode.DENIED
+    stderr = capsys.readouterr().err
+    assert stderr == "keelfs: /data/meta/state/keelfs.lock: permission denied; run the command as the owner, or as root\n"
 
 
-def test_each_object_of_a_file_has_a_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_file_info_prints_one_line_per_object(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     extent = admin_pb2.ExtentInfo(len=9, slice=1, objects=["main/1_0", "main/1_1"])
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), chunks=[admin_pb2.ChunkInfo(extents=[extent])])
     client = SimpleNamespace(inode_info=lambda *_, **__: reply, close=lambda: None)
@@ -52,7 +54,7 @@ def test_each_object_of_a_file_has_a_line(monkeypatch: pytest.MonkeyPatch, capsy
 
 
 @pytest.mark.parametrize(("leased", "words"), [(b"/film", "host:/mnt"), (b"/", "host:/mnt, with the directory /")])
-def test_info_names_the_mount_that_holds_a_directory(
+def test_file_info_names_the_holder_of_an_exclusive_lease(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], leased: bytes, words: str
 ) -> None:
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), paths=[b"/film"], leased_to="host:/mnt", leased_directory=leased)
@@ -73,7 +75,7 @@ def test_info_names_the_mount_that_holds_a_directory(
         ),
     ],
 )
-def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: dict[str, Any], line: str) -> None:
+def test_status_summarizes_leases_and_recalls(capsys: pytest.CaptureFixture[str], facts: dict[str, Any], line: str) -> None:
     status.show_server(admin_pb2.StatusReply(role="leader", **facts))
     assert line in [" ".join(text.split()) for text in capsys.readouterr().out.splitlines()]
 
@@ -90,16 +92,18 @@ def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: di
         (0, {"inodes": 2 * footprint.WINDOW_CHANGES * footprint.CHANGE_INODES - 1}, True),
     ],
 )
-def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool) -> None:
+def test_quota_set_warns_if_the_limit_is_too_small_for_exclusive_leases(
+    monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool
+) -> None:
     quota, volume = admin_pb2.Quota(kind=kind, limits=limits), admin_pb2.Volume(settings_json="{}")
     client: Any = SimpleNamespace(set_quota=lambda _: quota, volume=lambda _: volume)
-    monkeypatch.setattr("keelfs.admin_client.asked", lambda *_: contextlib.nullcontext(client))
-    done = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
-    assert (done.exit_code, "exclusive leases" in done.stderr) == (0, warns)
+    monkeypatch.setattr("keelfs.admin_client.cluster_client", lambda *_: contextlib.nullcontext(client))
+    result = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
+    assert (result.exit_code, "exclusive leases" in result.stderr) == (0, warns)
 
 
 @pytest.mark.parametrize(("options", "sync"), [(("async",), False), (("sync", "async"), False), (("async", "sync"), True)])
-def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
+def test_the_last_of_the_sync_and_async_mount_options_wins(options: tuple[str, ...], sync: bool) -> None:
     config = MountConfig(
         url=VolumeUrl.parse("keel://host/vol"), mountpoint=Path(), cache=CacheSettings((Path(),), 0), options=options
     )
@@ -108,13 +112,13 @@ def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
 
 def test_help_shows_words_instead_of_python_types() -> None:
     helps = {name: command.get_help(typer.Context(command)) for name, command in COMMANDS.items()}
-    assert {name: found for name, text in helps.items() if (found := re.findall(r"<[\w\[\] ]+>", text))} == {}
+    assert {name: type_names for name, text in helps.items() if (type_names := re.findall(r"<[\w\[\] ]+>", text))} == {}
     for words in ("[OPTIONS] DIR [MOUNTPOINT]", "--nodes COUNT", "--store STORE", "<direct|presigned>"):
         assert words in helps["keelfs up"]
     assert "--grace DURATION" in helps["keelfs quota set"]
 
 
-def test_info_counts_the_clients_that_it_may_not_name(
+def test_file_info_shows_a_count_of_caching_clients_if_their_names_are_hidden(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), shared_by=1)
@@ -126,14 +130,14 @@ def test_info_counts_the_clients_that_it_may_not_name(
 
 @pytest.mark.parametrize("cold", ["move=GLACIER unused=365d", "move=GLACIER unused=90d name=*.tar"])
 @pytest.mark.parametrize("warm", ["move=GLACIER_IR unused=90d", "move=GLACIER_IR unmodified=90d"])
-def test_a_move_that_a_later_one_always_overrides_is_refused(cold: str, warm: str) -> None:
+def test_a_policy_move_rule_shadowed_by_a_later_rule_is_refused(cold: str, warm: str) -> None:
     with pytest.raises(ClientError, match="would never apply"):
         policy.policy_text([cold, warm])
     assert policy.policy_text([warm, cold]) == f"{warm}; {cold}"
     assert policy.policy_text([cold, warm, "user=0"])
 
 
-def test_a_restore_with_an_address_and_no_name_says_what_to_give(
+def test_backup_restore_with_listen_requires_a_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     words = ["backup", "restore", f"file://{tmp_path}", "--data", str(tmp_path / "meta"), "--listen", "127.0.0.1:7420"]
@@ -146,8 +150,8 @@ def test_a_restore_with_an_address_and_no_name_says_what_to_give(
 def test_a_short_reconnection_is_not_reported_as_an_outage(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    looks = [["short", "long"], ["long"], ["short", "long"]]
-    monkeypatch.setattr(outage_notice, "_unreachable_at", lambda _: looks.pop())
-    outage_notice._report_outages(["find"], SimpleNamespace(wait=lambda _: not looks))  # noqa: SLF001
-    said = capsys.readouterr().err
-    assert (said.count("volume long"), said.count("volume short")) == (1, 0)
+    poll_results = [["short", "long"], ["long"], ["short", "long"]]
+    monkeypatch.setattr(outage_notice, "_unreachable_at", lambda _: poll_results.pop())
+    outage_notice._report_outages(["find"], SimpleNamespace(wait=lambda _: not poll_results))  # noqa: SLF001
+    stderr = capsys.readouterr().err
+    assert (stderr.count("volume long"), stderr.count("volume short")) == (1, 0)

@@ -1,4 +1,4 @@
-"""`keelfs umount` where something is missing or in the way: the mount's process, the server, a copy of the mount elsewhere."""
+"""`keelfs umount` when the mount's process is dead, the server is down, or another namespace has a copy of the mount."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit.real.cluster import Cluster, keelfs
 
 
 @pytest.mark.full
-def test_umount_clears_away_a_killed_mount_that_is_in_use(tmp_path: Path) -> None:
+def test_umount_removes_a_dead_mount_that_is_still_in_use(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start_mounted()
         process = cluster.mounts.pop("mnt")
@@ -24,8 +24,8 @@ def test_umount_clears_away_a_killed_mount_that_is_in_use(tmp_path: Path) -> Non
             keelfs("umount", cluster.mountpoint)
             assert not cluster.mountpoint.is_mount()
             user.kill()
-        again = cluster.mount("mnt")
-        (again / "file").write_bytes(b"works")
+        remounted = cluster.mount("mnt")
+        (remounted / "file").write_bytes(b"works")
 
 
 def test_umount_does_not_wait_for_a_copy_in_another_namespace(tmp_path: Path) -> None:
@@ -37,26 +37,26 @@ def test_umount_does_not_wait_for_a_copy_in_another_namespace(tmp_path: Path) ->
             assert container.stdout.readline() == b"ready\n"
             with (cluster.mountpoint / "file").open("wb") as file:
                 file.write(b"stored" * 100_000)
-            done = keelfs("umount", cluster.mountpoint)
+            process = keelfs("umount", cluster.mountpoint)
             assert not cluster.mountpoint.is_mount()
-            assert f"{cluster.mountpoint} of process {container.pid} (sleep)" in done.stderr
-            assert "all data is stored" in done.stderr
+            assert f"{cluster.mountpoint} of process {container.pid} (sleep)" in process.stderr
+            assert "all data is stored" in process.stderr
             assert (cluster.mount("other") / "file").read_bytes() == b"stored" * 100_000
             container.kill()
-        served = cluster.mounts.pop("mnt")
-        assert served.wait() == 0
+        mount_process = cluster.mounts.pop("mnt")
+        assert mount_process.wait() == 0
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--lazy",)])
-def test_umount_ends_while_the_server_is_away(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_umount_completes_while_the_server_is_down(tmp_path: Path, options: tuple[str, ...]) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start_mounted()
         cluster.server.kill()
         keelfs("umount", *options, cluster.mountpoint)
         assert not cluster.mountpoint.is_mount()
-        served = cluster.mounts.pop("mnt")
-        assert served.wait() == 0
+        mount_process = cluster.mounts.pop("mnt")
+        assert mount_process.wait() == 0
 
 
 #: Writes and waits, so that nothing has been flushed when it is killed.
@@ -79,11 +79,11 @@ def test_umount_reports_data_that_is_stored_only_later(tmp_path: Path, monkeypat
             assert writer.stdout.readline() == b"written\n"
             cluster.server.kill()
             writer.kill()
-        why = "390.6 KiB in 1 file is not stored, because the metadata service does not answer"
-        with pytest.raises(ClientError, match=why) as refused:
+        message = "390.6 KiB in 1 file is not stored, because the metadata service does not answer"
+        with pytest.raises(ClientError, match=message) as refused:
             unmounting.unmount_and_store(cluster.mountpoint)
         assert refused.value.exit_code == ExitCode.PARTIAL
         cluster.server.start()
-        served = cluster.mounts.pop("mnt")
-        assert served.wait() == 0
+        mount_process = cluster.mounts.pop("mnt")
+        assert mount_process.wait() == 0
         assert (cluster.mount("other") / "file").read_bytes() == b"kept" * 100_000

@@ -11,15 +11,17 @@ from tests.system.cli import short_demo
 
 
 def patch() -> None:
-    """Take the device away from the forked command."""
+    """Make the FUSE device unavailable to the forked command."""
     short_demo.patch()
     vars(mount)["DEVICE"] = "/dev/no-fuse"
 
 
-def test_the_demonstration_says_why_it_cannot_mount_and_uses_the_python_api(home: Path) -> None:
-    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", "tests.system.cli.test_demo_without_mounts")
-    output = done.stdout + done.stderr
-    assert done.returncode == 0, output
+def test_demo_explains_why_it_cannot_mount_and_falls_back_to_the_python_api(home: Path) -> None:
+    process = zygote().run(
+        ["demo", "--dir", str(home / "demo")], os.environ, "", "", "tests.system.cli.test_demo_without_mounts"
+    )
+    output = process.stdout + process.stderr
+    assert process.returncode == 0, output
     for advice in ("/dev/no-fuse does not exist", "modprobe fuse", "--cap-add SYS_ADMIN"):
         assert advice in output
     for result in (

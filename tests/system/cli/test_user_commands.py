@@ -1,4 +1,4 @@
-"""Plain users run commands on root's mount, and hostile ones talk to the mount themselves (invariant A7)."""
+"""Plain users run commands on root's mount, and hostile programs use its command channel directly (invariant A7)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ ROOT: Final = User(0, 0)
 CLONE_NEWNS: Final = 0x20000
 #: Runs `keelfs` as in a container, where no mount has left a record.
 WITHOUT_RECORD: Final = "import keelfs.cli.main as c, keelfs.config.mounted as m; m.MountRecord.pid = lambda _: None; c.main()"
-#: What a user may do in its own directory, `@`, in this order, each with a part of the output.
+#: The commands that a user may run in their own directory (`@`), in this order, each with a part of its expected output.
 OWN: Final = {
     "quota get @": "/alice",
     "quota list @": "/alice",
@@ -66,7 +66,7 @@ OWN: Final = {
     "snapshot restore @ v0 set": "1 restored",
     "snapshot delete @ v0": "is deleted",
 }
-#: What needs a certificate, even there.
+#: The commands that need a certificate, even in the user's own directory.
 REFUSED: Final = (
     *("quota set @ --bytes 9GiB", "quota unset @", "quota check @", "snapshot hold @ v0", "snapshot release @ held"),
     *("snapshot schedule @ --daily 1", "file remove @/set --skip-trash", "compact @", "gc @", "fsck @", "token create @"),
@@ -90,8 +90,8 @@ def make_home(path: Path, user: User, mode: int = 0o700) -> Path:
     (path / "set").mkdir(parents=True)
     for name in ("set/secret", "secret-gone"):
         (path / name).write_bytes(b"contents" * 1000)
-    for one in (path, *path.rglob("*")):
-        os.chown(one, user.uid, user.gid)
+    for entry in (path, *path.rglob("*")):
+        os.chown(entry, user.uid, user.gid)
     (path / "secret-gone").unlink()
     path.chmod(mode)
     return path
@@ -99,51 +99,51 @@ def make_home(path: Path, user: User, mode: int = 0o700) -> Path:
 
 @pytest.fixture
 def alice(here: Path) -> Path:
-    """Her home, in a directory that nobody may list."""
+    """Alice's home, in a parent directory that plain users may not list."""
     here.chmod(0o711)
     return make_home(here / "alice", ALICE)
 
 
-def run(user: User, line: str, at: Path) -> tuple[int, str]:
-    done = keelfs_as(user, *line.replace("@", str(at)).split(), check=False)
-    assert "Traceback" not in done.stderr, done.stderr
-    return done.returncode, done.stdout + done.stderr
+def run(user: User, line: str, path: Path) -> tuple[int, str]:
+    process = keelfs_as(user, *line.replace("@", str(path)).split(), check=False)
+    assert "Traceback" not in process.stderr, process.stderr
+    return process.returncode, process.stdout + process.stderr
 
 
-def ok(user: User, line: str, at: Path) -> str:
-    code, output = run(user, line, at)
+def ok(user: User, line: str, path: Path) -> str:
+    code, output = run(user, line, path)
     assert code == 0, f"{line}: {output}"
     return output
 
 
 @contextlib.contextmanager
-def mounted(at: Path, *arguments: str | Path) -> Iterator[Path]:
-    at.chmod(0o755)
-    subprocess.run(["mount", *arguments, at], check=True)
+def mounted(mountpoint: Path, *arguments: str | Path) -> Iterator[Path]:
+    mountpoint.chmod(0o755)
+    subprocess.run(["mount", *arguments, mountpoint], check=True)
     try:
-        yield at
+        yield mountpoint
     finally:
-        subprocess.run(["umount", at], check=True)
+        subprocess.run(["umount", mountpoint], check=True)
 
 
 def commands_with_paths(command: Any, name: str = "") -> Iterator[str]:
-    for word, below in getattr(command, "commands", {}).items():
-        yield from commands_with_paths(below, f"{name}{word} ")
-    if any(kind in one for one in metavars.usage(command) for kind in ("PATH", "TARGET", "SRC")):
+    for word, subcommand in getattr(command, "commands", {}).items():
+        yield from commands_with_paths(subcommand, f"{name}{word} ")
+    if any(kind in argument for argument in metavars.usage(command) for kind in ("PATH", "TARGET", "SRC")):
         yield name
 
 
 @pytest.mark.full
-def test_every_command_with_a_path_as_its_owner_and_as_another_user(cluster: Cluster, alice: Path) -> None:
-    tried = (*OWN, *REFUSED, "doctor @", "cluster certs show @")
+def test_path_commands_work_for_the_owner_and_reveal_nothing_to_other_users(cluster: Cluster, alice: Path) -> None:
+    command_lines = (*OWN, *REFUSED, "doctor @", "cluster certs show @")
     names = commands_with_paths(typer.main.get_command(make_app()))
-    assert [name for name in names if not any(line.startswith(name) for line in tried)] == []
+    assert [name for name in names if not any(line.startswith(name) for line in command_lines)] == []
     cluster.keelfs("quota", "set", alice, "--bytes", "1GiB")
     cluster.keelfs("snapshot", "create", alice, "v0")
     cluster.keelfs("snapshot", "create", alice, "held")
     cluster.keelfs("snapshot", "hold", alice, "held")
-    before = trees.seen(alice)
-    for line in tried:
+    before = trees.describe_tree(alice)
+    for line in command_lines:
         code, output = run(BOB, line, alice)
         assert code or line.startswith(("quota list", "trash list", "volume junctions", "doctor")), line
         assert "secret" in line or "secret" not in output, line
@@ -151,16 +151,16 @@ def test_every_command_with_a_path_as_its_owner_and_as_another_user(cluster: Clu
     for line in REFUSED:
         code, output = run(ALICE, line, alice)
         assert (bool(code), "administrator" in output) == (True, True), f"{line}: {output}"
-    assert trees.seen(alice) == before
+    assert trees.describe_tree(alice) == before
     for line, part in OWN.items():
         assert part in ok(ALICE, line, alice), line
     assert sorted(os.listdir(alice)) == ["copy", "secret-gone", "set"]
-    assert {one.stat().st_uid for one in alice.rglob("*")} == {ALICE.uid}
+    assert {path.stat().st_uid for path in alice.rglob("*")} == {ALICE.uid}
     assert (alice / "set/secret").read_bytes() == (alice / "copy/secret").read_bytes() == b"contents" * 1000
 
 
 @pytest.mark.full
-def test_supplementary_groups_count_and_also_shut_out(here: Path) -> None:
+def test_supplementary_groups_can_both_grant_and_deny_access(here: Path) -> None:
     team = make_home(here / "team", User(0, BOB.groups[0]), 0o750)
     in_many = User(4199, 4199, (*range(9000, 9300), BOB.groups[0]))
     assert [run(user, "file summary @", team)[0] for user in (in_many, ALICE)] == [0, ExitCode.DENIED]
@@ -168,20 +168,20 @@ def test_supplementary_groups_count_and_also_shut_out(here: Path) -> None:
     assert [run(user, "file summary @", team)[0] for user in (in_many, ALICE)] == [ExitCode.DENIED, 0]
 
 
-def test_a_summary_and_a_watch_leave_out_the_closed_directories_of_others(alice: Path) -> None:
+def test_summary_and_watch_omit_directories_that_the_user_cannot_read(alice: Path) -> None:
     make_home(alice / "bob", BOB).joinpath("hidden").touch()
     assert "hidden" not in ok(ALICE, "file summary @ --depth 5", alice)
     (alice / "bob/hidden").rename(alice / "given")
-    (alice / "bob").chmod(0o755)  # what it had while it was closed stays hidden
-    seen = ok(ALICE, "watch @ --history", alice)
-    assert ("given" in seen, "hidden" in seen) == (True, False)
+    (alice / "bob").chmod(0o755)  # changes from while it was unreadable stay hidden
+    history = ok(ALICE, "watch @ --history", alice)
+    assert ("given" in history, "hidden" in history) == (True, False)
 
 
 @pytest.mark.full
-def test_removing_a_tree_spares_what_rm_could_not_remove(alice: Path, here: Path, home: Path) -> None:
-    theirs = make_home(alice / "set/bob", BOB, 0o755)
+def test_file_remove_keeps_files_that_rm_could_not_remove(alice: Path, here: Path, home: Path) -> None:
+    bobs_tree = make_home(alice / "set/bob", BOB, 0o755)
     assert "Permission denied" in run(ALICE, "file remove @/set", alice)[1]
-    assert (theirs / "set/secret").exists()
+    assert (bobs_tree / "set/secret").exists()
     (alice / "link").symlink_to(other := make_home(here / "other", ALICE))
     assert run(ROOT, "file remove @/link/set", alice)[0]
     assert "symbolic link" in run(ALICE, "file remove @/link", alice)[1]
@@ -202,7 +202,7 @@ def test_an_empty_path_does_not_remove_the_current_directory(alice: Path, monkey
 
 
 @pytest.mark.full
-def test_dots_after_a_link_do_not_remove_another_tree(alice: Path, here: Path) -> None:
+def test_dot_dot_after_a_symlink_does_not_remove_the_wrong_tree(alice: Path, here: Path) -> None:
     (alice / "link").symlink_to(make_home(here / "other", ALICE) / "set")
     assert "symbolic link" in run(ROOT, "file remove @/link/../set", alice)[1]
     assert "symbolic link" in run(ROOT, "file clone @/set @/link/../copy", alice)[1]
@@ -223,14 +223,14 @@ def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path)
 
 
 @pytest.mark.full
-def test_a_command_that_finds_nothing_behind_a_link_says_why(alice: Path) -> None:
+def test_trash_and_snapshot_commands_report_a_symlink_that_they_do_not_follow(alice: Path) -> None:
     (alice / "link").symlink_to(".")
     for line in ("trash list @/", "trash restore @ secret-gone", "snapshot list @", "snapshot create @ v1"):
         assert "symbolic link" in run(ROOT, line, alice / "link")[1], line
 
 
 @pytest.mark.full
-def test_a_plain_user_follows_links_as_far_as_ls_does(alice: Path, here: Path) -> None:
+def test_a_plain_user_follows_symlinks_only_into_accessible_directories(alice: Path, here: Path) -> None:
     for name, owner in (("scratch", ALICE), ("bob", BOB)):
         (alice / name).symlink_to(make_home(here / name, owner))
     for line in ("trash restore @ secret-gone", "file clone @/set @/copy", "file summary @"):
@@ -247,7 +247,7 @@ def test_a_user_learns_that_the_trash_hides_a_colleagues_file(here: Path) -> Non
 
 
 @pytest.mark.full
-def test_the_trash_restores_a_path_as_listed_or_absolute(alice: Path) -> None:
+def test_trash_restore_accepts_listed_and_absolute_paths(alice: Path) -> None:
     for path in (ok(ALICE, "trash list @", alice).split()[-1], "@/secret-gone"):
         assert run(ALICE, f"trash restore @/set {path}", alice)[0], "it is not below the target"
         ok(ALICE, f"trash restore @ {path}", alice)
@@ -272,8 +272,8 @@ def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Pa
 
 
 @pytest.mark.full
-def test_a_users_quota_says_that_it_does_not_count_snapshots(cluster: Cluster, here: Path) -> None:
-    notes = [cluster.keelfs("quota", "set", here, *whose, "--bytes", "1TiB").stderr for whose in (("--user", "4197"), ())]
+def test_setting_a_user_quota_warns_that_snapshots_are_not_counted(cluster: Cluster, here: Path) -> None:
+    notes = [cluster.keelfs("quota", "set", here, *account, "--bytes", "1TiB").stderr for account in (("--user", "4197"), ())]
     assert ["may create 16" in note for note in notes] == [True, False]
 
 
@@ -281,7 +281,7 @@ def test_a_users_quota_says_that_it_does_not_count_snapshots(cluster: Cluster, h
 
 
 def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: bytes | None = None) -> Any:
-    """The errno of each request in one session, or why there is no session."""
+    """Send `requests` as `user` in one session. Return their errnos, or the error message if the session is refused."""
 
     def answer(channel: MountChannel, request: pb.Request) -> int:
         try:
@@ -292,7 +292,7 @@ def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: byt
     def act() -> object:
         try:
             with contextlib.closing(MountChannel(mount, mount.top if path is None else path)) as channel:
-                return [answer(channel, one) for one in requests]
+                return [answer(channel, request) for request in requests]
         except ClientError as error:
             return str(error).partition(": ")[2]
 
@@ -300,7 +300,7 @@ def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: byt
 
 
 @pytest.mark.full
-def test_a_guessed_inode_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
+def test_a_guessed_inode_number_does_not_bypass_an_unlistable_directory(here: Path, alice: Path) -> None:
     hidden = make_home(here / "bob", BOB, 0o755) / "set/secret"
     ino, mount = hidden.stat().st_ino, require_mount(here, "")
     home = pb.Request(lookup=pb.Lookup(parent=here.stat().st_ino, name=b"alice"))
@@ -309,11 +309,11 @@ def test_a_guessed_inode_number_does_not_replace_a_secret_name(here: Path, alice
     info = pb.Request(
         admin_call=pb.AdminCall(method="InodeInfo", request=admin_pb2.InodeInfoRequest(ino=ino).SerializeToString())
     )
-    found = answers(ALICE, mount, home, clone, info, named, clone, path=mount.in_volume(here))
-    assert found == [0, errno.ENOENT, errno.ENOENT, 0, 0]
+    errnos = answers(ALICE, mount, home, clone, info, named, clone, path=mount.in_volume(here))
+    assert errnos == [0, errno.ENOENT, errno.ENOENT, 0, 0]
 
 
-def test_a_program_chooses_neither_its_user_nor_its_requests(here: Path) -> None:
+def test_a_program_cannot_forge_credentials_or_send_privileged_requests(here: Path) -> None:
     mount, ino, root = require_mount(here, ""), here.stat().st_ino, pb.Cred(uid=0, skip_checks=True)
     requests = (
         pb.Request(mkdir=pb.MkDir(parent=ino, name=b"x", mode=0o777, cred=root), at_ns=1),
@@ -322,8 +322,8 @@ def test_a_program_chooses_neither_its_user_nor_its_requests(here: Path) -> None
         pb.Request(admin_call=pb.AdminCall(method="RemoveTree")),
         pb.Request(admin_call=pb.AdminCall(method="Summary", request=b"\xff")),
     )
-    found = answers(ALICE, mount, *requests, path=mount.in_volume(here))
-    assert found == [errno.EACCES, errno.EPERM, errno.EPERM, errno.EINVAL, errno.EINVAL]
+    errnos = answers(ALICE, mount, *requests, path=mount.in_volume(here))
+    assert errnos == [errno.EACCES, errno.EPERM, errno.EPERM, errno.EINVAL, errno.EINVAL]
 
 
 @pytest.mark.full
@@ -336,7 +336,9 @@ def test_root_in_a_container_stays_inside_its_bind_mount(here: Path, alice: Path
         trusted = pb.Request(setxattr=pb.SetXattr(ino=alice.stat().st_ino, name=b"trusted.x"))
         assert answers(ROOT, mount, above, outside, trusted) == [0, errno.ENOENT, errno.EPERM]
         assert "outside the mount" in answers(ROOT, mount, path=b"")
-        (refusal,) = {answers(ROOT, mount._replace(root=Path(one))) for one in ("/", f"/{here.name}", "/missing")}
+        (refusal,) = {
+            answers(ROOT, mount._replace(root=Path(claimed_root))) for claimed_root in ("/", f"/{here.name}", "/missing")
+        }
         assert "was moved" in refusal
 
 
@@ -350,7 +352,7 @@ def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> Non
 
 
 @pytest.mark.full
-def test_a_mount_that_hides_a_directory_hides_it_from_commands(here: Path, alice: Path) -> None:
+def test_commands_cannot_reach_a_directory_that_another_mount_covers(here: Path, alice: Path) -> None:
     other = make_home(here / "other", ALICE)
     with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
         for line in ("file summary @ --depth 3", "snapshot create @ v1"):
@@ -382,7 +384,7 @@ def test_a_rename_does_not_bring_a_hidden_directory_into_a_session(here: Path, a
 
 def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> None:
     with mounted(alice / "set", "--bind", alice / "set"):
-        ok(ALICE, "snapshot create @ v0", alice)  # this one restricts nothing
+        ok(ALICE, "snapshot create @ v0", alice)  # a writable bind mount restricts nothing
         (alice / "set/secret").unlink()
         with mounted(alice / "set", "--bind", "-o", "ro", alice / "set"):
             assert "set/secret" in ok(ALICE, "trash list @", alice)
@@ -393,8 +395,8 @@ def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> 
 
 @pytest.mark.full
 @pytest.mark.parametrize("has_decoy", [False, True])
-def test_chroot_does_not_hide_a_mount_from_the_check(here: Path, alice: Path, home: Path, has_decoy: bool) -> None:
-    """The decoy shows all of the directory, but the user cannot reach it."""
+def test_chroot_does_not_bypass_the_check_for_covering_mounts(here: Path, alice: Path, home: Path, has_decoy: bool) -> None:
+    """The decoy is a bind mount in which nothing is covered, but which the user cannot reach."""
     mount = require_mount(here, "")
     for name in ("proc", "closed", "closed/decoy"):
         (home / name).mkdir(0o700)
@@ -414,7 +416,7 @@ def test_chroot_does_not_hide_a_mount_from_the_check(here: Path, alice: Path, ho
 
 
 @pytest.mark.full
-def test_the_mounts_of_the_callers_own_namespace_count(here: Path, alice: Path) -> None:
+def test_covering_mounts_in_the_callers_own_namespace_are_respected(here: Path, alice: Path) -> None:
     def act() -> object:
         assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)
@@ -425,7 +427,7 @@ def test_the_mounts_of_the_callers_own_namespace_count(here: Path, alice: Path) 
 
 
 @pytest.mark.full
-def test_a_containers_root_copies_only_what_it_could_create(alice: Path) -> None:
+def test_root_in_a_container_cannot_clone_devices_or_privileged_attributes(alice: Path) -> None:
     def in_container(line: str) -> str:
         words = ["setpriv", "--bounding-set", "-linux_immutable,-sys_admin", sys.executable, "-c", WITHOUT_RECORD]
         env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent"}
@@ -439,30 +441,30 @@ def test_a_containers_root_copies_only_what_it_could_create(alice: Path) -> None
     assert "device node" in in_container("file clone set copy")
     in_container("snapshot restore . v0 set/secret --to restored")
     assert (os.listxattr(alice / "restored"), (alice / "restored").stat().st_uid) == ([], ALICE.uid)
-    (alice / "restored").unlink()  # which either flag would forbid
+    (alice / "restored").unlink()  # would fail if either flag had been restored
     ok(ROOT, "file clone @/set @/copy", alice)
     assert ((alice / "copy/disk").is_block_device(), os.listxattr(alice / "copy/secret")) == (True, ["trusted.x"])
 
 
-def opening(at: Path) -> Callable[[], object]:
-    return lambda: os.getxattr(at, ChannelCall(os.urandom(16).hex(), "open").encode()).decode()
+def channel_opener(path: Path) -> Callable[[], object]:
+    return lambda: os.getxattr(path, ChannelCall(os.urandom(16).hex(), "open").encode()).decode()
 
 
-def test_an_overlay_does_not_lend_roots_rights(here: Path, home: Path, tmp_path: Path) -> None:
+def test_a_user_cannot_open_a_channel_as_root_through_overlayfs(here: Path, home: Path, tmp_path: Path) -> None:
     with mounted(home, "-t", "overlay", "-o", f"lowerdir={here}:{tmp_path}", "overlay"):
-        assert as_user(ALICE, opening(home)) == errno.errorcode[attributes.UNKNOWN_CALLER]
+        assert as_user(ALICE, channel_opener(home)) == errno.errorcode[attributes.UNKNOWN_CALLER]
 
 
 @pytest.mark.parametrize("prefix", ["setpriv --bounding-set -dac_override", "unshare -Ur"])
-def test_root_needs_its_capabilities(here: Path, prefix: str) -> None:
+def test_root_without_full_capabilities_cannot_open_a_channel(here: Path, prefix: str) -> None:
     name = ChannelCall(os.urandom(16).hex(), "open").encode().decode()
-    done = subprocess.run([*prefix.split(), "getfattr", "-n", name, here], capture_output=True, text=True, check=False)
-    assert os.strerror(attributes.LIMITED_ROOT) in done.stderr
+    process = subprocess.run([*prefix.split(), "getfattr", "-n", name, here], capture_output=True, text=True, check=False)
+    assert os.strerror(attributes.LIMITED_ROOT) in process.stderr
 
 
 def test_one_user_cannot_take_all_channels(alice: Path) -> None:
-    found = as_user(User(4198, 4198), lambda: [outcome(opening(alice)) for _ in range(channels.CHANNELS_MAX)])
-    assert found.count("") == channels.USER_CHANNELS_MAX
+    outcomes = as_user(User(4198, 4198), lambda: [outcome(channel_opener(alice)) for _ in range(channels.CHANNELS_MAX)])
+    assert outcomes.count("") == channels.USER_CHANNELS_MAX
     ok(ALICE, "quota get @", alice)
 
 
@@ -474,18 +476,18 @@ def test_a_user_cannot_keep_a_snapshot_from_being_deleted(cluster: Cluster, here
 
 
 @pytest.mark.full
-def test_a_guessed_snapshot_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
+def test_a_guessed_snapshot_number_does_not_bypass_an_unlistable_directory(here: Path, alice: Path) -> None:
     ok(ALICE, "snapshot create @ v0", alice)
     mount = require_mount(here, "")
     with contextlib.closing(MountChannel(mount, mount.in_volume(alice))) as channel:
-        (one,) = channel.ask(pb.Request(list_snapshots=pb.ListSnapshots(ino=channel.root))).snapshots
-    delete = pb.Request(delete_snapshot=pb.DeleteSnapshot(number=one.number))
+        (snapshot,) = channel.ask(pb.Request(list_snapshots=pb.ListSnapshots(ino=channel.root))).snapshots
+    delete = pb.Request(delete_snapshot=pb.DeleteSnapshot(number=snapshot.number))
     assert answers(BOB, mount, delete) == answers(ALICE, mount, delete) == [errno.ENOENT]
 
 
 @pytest.mark.full
-def test_a_program_does_not_get_past_the_kernels_own_checks(here: Path, alice: Path) -> None:
-    """These are protected_hardlinks, and ETXTBSY for the truncation of a running program."""
+def test_a_channel_does_not_bypass_the_kernels_link_and_truncate_checks(here: Path, alice: Path) -> None:
+    """The checks are protected_hardlinks, and ETXTBSY for the truncation of a running program."""
     (alice / "link").symlink_to("/etc/shadow")
     for name, mode in (("setuid", 0o4777), ("plain", 0o777)):
         (alice / name).touch()
@@ -496,7 +498,7 @@ def test_a_program_does_not_get_past_the_kernels_own_checks(here: Path, alice: P
     assert answers(ALICE, mount, truncate, *links, path=mount.in_volume(alice)) == [errno.EPERM] * 3 + [0]
 
 
-def test_a_restore_from_the_trash_says_what_it_leaves_out(alice: Path) -> None:
+def test_trash_restore_warns_that_it_skips_the_files_of_other_users(alice: Path) -> None:
     (alice / "set/roots").touch()
     ok(ALICE, "file remove @/set", alice)
     assert "leaves out" in ok(ALICE, "trash restore @ set", alice)
@@ -505,17 +507,19 @@ def test_a_restore_from_the_trash_says_what_it_leaves_out(alice: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("line", ["trash restore . .", "watch . --history"])
-def test_root_of_a_rootless_namespace_is_also_told_what_is_left_out(alice: Path, line: str) -> None:
+def test_root_in_a_rootless_namespace_is_also_warned_about_skipped_files(alice: Path, line: str) -> None:
     python = ["unshare", "-Ur", sys.executable]
-    how: dict[str, Any] = {"user": ALICE.uid, "group": ALICE.gid, "cwd": alice, "env": {"PATH": os.environ["PATH"]}}
-    if subprocess.run([*python, "-c", "import keelfs"], check=False, **how).returncode:
+    run_options: dict[str, Any] = {"user": ALICE.uid, "group": ALICE.gid, "cwd": alice, "env": {"PATH": os.environ["PATH"]}}
+    if subprocess.run([*python, "-c", "import keelfs"], check=False, **run_options).returncode:
         pytest.skip("a plain user cannot run this installation in a user namespace")
-    done = subprocess.run([*python, "-m", "keelfs", *line.split()], capture_output=True, text=True, check=False, **how)
-    assert (done.returncode, "leaves out" in done.stderr) == (0, True), done.stderr
+    process = subprocess.run(
+        [*python, "-m", "keelfs", *line.split()], capture_output=True, text=True, check=False, **run_options
+    )
+    assert (process.returncode, "leaves out" in process.stderr) == (0, True), process.stderr
 
 
 @pytest.mark.full
-def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Path) -> None:
+def test_one_token_cannot_use_up_the_call_limit_of_its_identity(cluster: Cluster, here: Path) -> None:
     def mount_with_token(name: str) -> MountTableEntry:
         (here / name).mkdir()
         url, token = f"{cluster.url}/{here.name}/{name}", cluster.home / f"{name}.token"
@@ -527,14 +531,14 @@ def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Pat
     with contextlib.ExitStack() as stack:
         for _ in range(admin_calls.USER_CALLS_MAX):
             stack.enter_context(contextlib.closing(MountChannel(greedy, greedy.top))).ask(unfinished)
-        assert [answers(ROOT, one, unfinished) for one in (greedy, other)] == [[errno.EAGAIN], [0]]
+        assert [answers(ROOT, mount, unfinished) for mount in (greedy, other)] == [[errno.EAGAIN], [0]]
 
 
 # --- other kinds of mounts ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.full
-def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path, alice: Path) -> None:
+def test_a_users_commands_are_limited_by_the_mounts_token(cluster: Cluster, here: Path, alice: Path) -> None:
     url, token = f"{cluster.url}/{here.name}", cluster.home / "token"
     cluster.keelfs("token", "create", url, "--out", token)
     pod = cluster.mount("pod", "--token-file", token, "--driver", "pyfuse3", "--squash", "root", url=url) / "alice"
@@ -548,7 +552,7 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
 
 
 @pytest.mark.full
-def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, here: Path) -> None:
+def test_a_group_outside_the_grant_can_deny_access_but_not_allow_it(cluster: Cluster, here: Path) -> None:
     team = make_home(make_home(here / "bob", BOB) / "set/team", User(0, BOB.groups[0]), 0o705)
     url, token = f"{cluster.url}/{here.name}", cluster.home / "groups.token"
     cluster.keelfs("token", "create", url, "--out", token, "--users", BOB.uid, "--groups", BOB.gid)
@@ -566,8 +570,10 @@ def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: P
         for name in ("file summary", "find", "usage", "policy show")
     ]
     cluster.kill("n1")
-    with (tmp_path / "said").open("a") as said, contextlib.ExitStack() as stack:
-        commands = [stack.enter_context(subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"})) for words in lines]
+    with (tmp_path / "said").open("a") as stderr, contextlib.ExitStack() as stack:
+        commands = [
+            stack.enter_context(subprocess.Popen(words, stderr=stderr, env={"HOME": "/nonexistent"})) for words in lines
+        ]
         try:
             wait_for(lambda: (tmp_path / "said").read_text().count("cannot reach the servers") == len(lines), "the messages")
         finally:
@@ -576,8 +582,8 @@ def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: P
 
 
 @pytest.mark.full
-def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
-    assert "takes no commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
+def test_a_mount_with_no_user_commands_refuses_commands(cluster: Cluster) -> None:
+    assert "does not accept commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
     cluster.unmount("closed")
 
 
@@ -603,23 +609,23 @@ def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
 
 @pytest.mark.full
 def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) -> None:
-    cluster.keelfs("file", "summary", here)  # the mount sends what it has done under a lease
+    cluster.keelfs("file", "summary", here)  # makes the mount write back its leased changes
     with cluster.mirror("far") as far:
         far.server.start()
-        there = far.mount("mnt", "--consistency", "strong") / here.name / "alice"
+        mirrored_home = far.mount("mnt", "--consistency", "strong") / here.name / "alice"
         for line in ("file summary @", "trash restore @ .", "snapshot create @ far", "file clone @/set @/copy"):
-            assert run(BOB, line, there)[0], line
-            ok(ALICE, line, there)
+            assert run(BOB, line, mirrored_home)[0], line
+            ok(ALICE, line, mirrored_home)
     assert (alice / "copy").stat().st_uid == ALICE.uid
 
 
 @pytest.mark.full
 def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path) -> None:
-    for whose in (["--default-user"], ["--user", ALICE.uid], ["--group", BOB.groups[0]], ["--group", ALICE.gid]):
-        cluster.keelfs("quota", "set", alice, *whose, "--bytes", "5GiB")
+    for account in (["--default-user"], ["--user", ALICE.uid], ["--group", BOB.groups[0]], ["--group", ALICE.gid]):
+        cluster.keelfs("quota", "set", alice, *account, "--bytes", "5GiB")
     newcomer = BOB._replace(uid=4197)
-    listed = json.loads(keelfs_as(newcomer, "quota", "list", cluster.mountpoint, "--json").stdout)
-    assert [(one["kind"], one["number"]) for one in listed] == [("user", newcomer.uid), ("group", BOB.groups[0])]
+    quotas = json.loads(keelfs_as(newcomer, "quota", "list", cluster.mountpoint, "--json").stdout)
+    assert [(quota["kind"], quota["number"]) for quota in quotas] == [("user", newcomer.uid), ("group", BOB.groups[0])]
     assert "5 GiB" in ok(ALICE, f"quota get @ --user {ALICE.uid}", alice)
     assert run(ALICE, f"quota get @ --user {BOB.uid}", alice)[0] == ExitCode.DENIED
 
@@ -654,19 +660,19 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
         "bytes": 1,
     }
     assert "unmodified=3d" in ok(ALICE, "policy show @/set/secret", alice)
-    listed = keelfs_as(BOB, "policy", "expiring", str(here), "--json")
-    assert "leaves out 1 directory that you may not read" in listed.stderr
-    (own,) = json.loads(listed.stdout)
-    assert (own["path"].endswith("/bob/set/secret"), round(own["in_s"] / 3600)) == (True, 72)
+    expiring = keelfs_as(BOB, "policy", "expiring", str(here), "--json")
+    assert "leaves out 1 directory that you may not read" in expiring.stderr
+    (bobs_file,) = json.loads(expiring.stdout)
+    assert (bobs_file["path"].endswith("/bob/set/secret"), round(bobs_file["in_s"] / 3600)) == (True, 72)
     assert "0 files" in ok(BOB, "policy expiring @ --within 2d", here)
 
-    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE  # minutes, or months?
-    policy("run", here)  # the leader's own pass, which could have come at any moment, is now an hour away
+    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE  # "6m" could mean minutes or months
+    policy("run", here)  # postpones the leader's own pass by an hour, so that it cannot interfere
     (alice / "c3").write_bytes(b"x")
     exempted = cluster.keelfs("policy", "set", alice, "exempt", "--yes")
     assert "no longer apply here: remove unmodified=3d; remove name=c*" in exempted.stderr
     assert "alice" not in ok(ALICE, "policy expiring @", here)
-    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c2"]
+    assert [os.path.basename(file["path"]) for file in policy("remove", alice, "--dry-run")["files"]] == ["c2"]
     policy("remove", alice, "--yes")
     assert sorted(os.listdir(alice)) == ["c2", "c3", "set"]
     policy("run", here)

@@ -16,7 +16,7 @@ from keelfs.protos import admin_pb2, admin_pb2_grpc
 
 
 class Server:
-    """One server process after another on the same data and port."""
+    """A server that can be killed and restarted with the same data directory and ports."""
 
     def __init__(self, data: Path) -> None:
         self._data = data

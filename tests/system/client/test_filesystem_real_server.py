@@ -48,66 +48,68 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[FileSystem, FileSystem]]:
     await server.start()
     try:
         await server.make_volume("data")
-        async with mounted(server, tmp_path / "objects") as one, mounted(server, tmp_path / "objects") as other:
-            yield one, other
+        async with mounted(server, tmp_path / "objects") as fs_a, mounted(server, tmp_path / "objects") as fs_b:
+            yield fs_a, fs_b
     finally:
         await server.kill()
 
 
-async def test_what_one_mount_writes_the_other_reads(pair: tuple[FileSystem, FileSystem]) -> None:
-    one, other = pair
-    top = (await one.names.mkdir(one.root, b"d", 0o755, 0, USER)).ino
+async def test_a_file_written_by_one_client_is_read_by_another(pair: tuple[FileSystem, FileSystem]) -> None:
+    fs_a, fs_b = pair
+    top = (await fs_a.names.mkdir(fs_a.root, b"d", 0o755, 0, USER)).ino
     for size in (0, 5, 4096, 5000, 9 << 20):
         name, content = b"f%d" % size, os.urandom(size)
-        attr, opened = await one.io.create(top, name, 0o644, 0, os.O_RDWR, USER)
-        for at in range(0, size, 1 << 20):
-            await write(one, attr.ino, opened.fh, at, content[at : at + (1 << 20)])
-        assert await read(one, attr.ino, opened.fh, 0, size + 10) == content
-        await close(one, attr.ino, opened.fh)
-        found = await lookup(other, top, name)
-        assert found.fields.size == size
-        theirs = await answer(other.io.open(found.ino, os.O_RDONLY, USER))
-        assert await read(other, found.ino, theirs.fh, 0, size + 10) == content
-        await close(other, found.ino, theirs.fh)
-    assert len(names(await walk(other, top))) == 7
+        attr, opened = await fs_a.io.create(top, name, 0o644, 0, os.O_RDWR, USER)
+        for offset in range(0, size, 1 << 20):
+            await write(fs_a, attr.ino, opened.fh, offset, content[offset : offset + (1 << 20)])
+        assert await read(fs_a, attr.ino, opened.fh, 0, size + 10) == content
+        await close(fs_a, attr.ino, opened.fh)
+        entry = await lookup(fs_b, top, name)
+        assert entry.fields.size == size
+        reader = await answer(fs_b.io.open(entry.ino, os.O_RDONLY, USER))
+        assert await read(fs_b, entry.ino, reader.fh, 0, size + 10) == content
+        await close(fs_b, entry.ino, reader.fh)
+    assert len(names(await walk(fs_b, top))) == 7
 
 
-async def test_times_size_and_mode_survive(pair: tuple[FileSystem, FileSystem]) -> None:
-    one, other = pair
-    attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
-    await write(one, attr.ino, opened.fh, 0, b"hello")
-    await one.attributes.setattr(attr.ino, AttrChanges(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER)
-    await close(one, attr.ino, opened.fh)
-    found = (await lookup(other, one.root, b"f")).fields
-    assert (found.size, found.mtime_s, found.mtime_nsec) == (5, 1234567890, 123456789)
-    await other.attributes.setattr(attr.ino, AttrChanges(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
+async def test_mtime_and_size_changes_are_visible_to_another_client(pair: tuple[FileSystem, FileSystem]) -> None:
+    fs_a, fs_b = pair
+    attr, opened = await fs_a.io.create(fs_a.root, b"f", 0o644, 0, os.O_RDWR, USER)
+    await write(fs_a, attr.ino, opened.fh, 0, b"hello")
+    await fs_a.attributes.setattr(
+        attr.ino, AttrChanges(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER
+    )
+    await close(fs_a, attr.ino, opened.fh)
+    fields = (await lookup(fs_b, fs_a.root, b"f")).fields
+    assert (fields.size, fields.mtime_s, fields.mtime_nsec) == (5, 1234567890, 123456789)
+    await fs_b.attributes.setattr(attr.ino, AttrChanges(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
 
     async def shrunk() -> bool:
-        return (await answer(one.attributes.getattr(attr.ino, None))).fields.size == 3
+        return (await answer(fs_a.attributes.getattr(attr.ino, None))).fields.size == 3
 
     await until(shrunk, "the truncation is seen")
 
 
 async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSystem, FileSystem]) -> None:
-    one, other = pair
-    attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
-    await write(one, attr.ino, opened.fh, 0, b"hello")
-    await answer(one.fsync(attr.ino, opened.fh, False))
-    await other.names.unlink(one.root, b"f", USER)
+    fs_a, fs_b = pair
+    attr, opened = await fs_a.io.create(fs_a.root, b"f", 0o644, 0, os.O_RDWR, USER)
+    await write(fs_a, attr.ino, opened.fh, 0, b"hello")
+    await answer(fs_a.fsync(attr.ino, opened.fh, False))
+    await fs_b.names.unlink(fs_a.root, b"f", USER)
 
     async def gone() -> bool:
-        return await lookup(one, one.root, b"f") is None
+        return await lookup(fs_a, fs_a.root, b"f") is None
 
     await until(gone, "the name goes")
-    assert await read(one, attr.ino, opened.fh) == b"hello"
-    await write(one, attr.ino, opened.fh, 5, b" again")
-    await close(one, attr.ino, opened.fh)
-    client = one.cache.meta
+    assert await read(fs_a, attr.ino, opened.fh) == b"hello"
+    await write(fs_a, attr.ino, opened.fh, 5, b" again")
+    await close(fs_a, attr.ino, opened.fh)
+    client = fs_a.cache.meta
     await until(lambda: not client.session.held())
 
 
 async def _replace(fs: FileSystem, content: bytes) -> int:
-    """Put a new file in the place of `f`."""
+    """Replace `f` with a new file by a rename, and return the new inode number."""
     attr, opened = await fs.io.create(fs.root, b"new", 0o644, 0, os.O_RDWR, USER)
     await write(fs, attr.ino, opened.fh, 0, content)
     await close(fs, attr.ino, opened.fh)
@@ -124,37 +126,37 @@ async def _gone(fs: FileSystem, ino: int) -> bool:
     return False
 
 
-async def test_what_a_second_lookup_finds_can_be_opened_though_it_is_replaced(pair: tuple[FileSystem, FileSystem]) -> None:
-    """The kernel looks a name up once more when what it had is gone, and no third time."""
-    one, other = pair
-    first = await _replace(one, b"first")
-    assert (await lookup(other, other.root, b"f")).ino == first
-    second = await _replace(one, b"second")
-    await until(lambda: _gone(other, first), "the first file is removed")
-    other.looks_again(USER.pid)
-    assert (await lookup(other, other.root, b"f")).ino == second
-    third = await _replace(one, b"third")
-    await _replace(one, b"fourth")
-    await until(lambda: _gone(other, third), "a file that was replaced later is removed")
-    opened = await answer(other.io.open(second, os.O_RDONLY, USER))
-    assert await read(other, second, opened.fh, 0, 10) == b"second"
-    await close(other, second, opened.fh)
-    await until(lambda: _gone(other, second), "the hold of the lookup ends")
+async def test_the_result_of_a_retried_lookup_can_be_opened_even_if_replaced(pair: tuple[FileSystem, FileSystem]) -> None:
+    """The kernel retries a lookup only once after finding a stale inode, so the second result must stay valid."""
+    fs_a, fs_b = pair
+    first = await _replace(fs_a, b"first")
+    assert (await lookup(fs_b, fs_b.root, b"f")).ino == first
+    second = await _replace(fs_a, b"second")
+    await until(lambda: _gone(fs_b, first), "the first file is removed")
+    fs_b.looks_again(USER.pid)
+    assert (await lookup(fs_b, fs_b.root, b"f")).ino == second
+    third = await _replace(fs_a, b"third")
+    await _replace(fs_a, b"fourth")
+    await until(lambda: _gone(fs_b, third), "a file that was replaced later is removed")
+    opened = await answer(fs_b.io.open(second, os.O_RDONLY, USER))
+    assert await read(fs_b, second, opened.fh, 0, 10) == b"second"
+    await close(fs_b, second, opened.fh)
+    await until(lambda: _gone(fs_b, second), "the hold of the lookup ends")
 
 
-async def test_a_removed_directory_lives_on_for_those_who_are_in_it(pair: tuple[FileSystem, FileSystem]) -> None:
-    one, other = pair
-    for remover, stays in ((one, other), (other, other)):
-        made = (await one.names.mkdir(one.root, b"d", 0o750, 0, USER)).ino
-        assert (await lookup(stays, stays.root, b"d")).ino == made
+async def test_a_removed_directory_still_answers_getattr_but_refuses_new_entries(pair: tuple[FileSystem, FileSystem]) -> None:
+    fs_a, fs_b = pair
+    for remover, observer in ((fs_a, fs_b), (fs_b, fs_b)):
+        dir_ino = (await fs_a.names.mkdir(fs_a.root, b"d", 0o750, 0, USER)).ino
+        assert (await lookup(observer, observer.root, b"d")).ino == dir_ino
         await remover.names.rmdir(remover.root, b"d", USER)
 
-        async def nameless(ino: int = made, stays: FileSystem = stays) -> bool:
-            return (await answer(stays.attributes.getattr(ino, None))).fields.nlink == 0
+        async def nameless(ino: int = dir_ino, observer: FileSystem = observer) -> bool:
+            return (await answer(observer.attributes.getattr(ino, None))).fields.nlink == 0
 
         await until(nameless, "the directory has no name")
-        assert (await answer(stays.attributes.getattr(made, None))).fields.mode & 0o777 == 0o750
-        assert await lookup(stays, made, b"f") is None
-        assert await answer(stays.attributes.listxattr(made, USER)) == b""
+        assert (await answer(observer.attributes.getattr(dir_ino, None))).fields.mode & 0o777 == 0o750
+        assert await lookup(observer, dir_ino, b"f") is None
+        assert await answer(observer.attributes.listxattr(dir_ino, USER)) == b""
         with pytest.raises(FsError, match="ENOENT"):
-            await stays.names.mkdir(made, b"f", 0o755, 0, USER)
+            await observer.names.mkdir(dir_ino, b"f", 0o755, 0, USER)

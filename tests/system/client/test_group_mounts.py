@@ -22,8 +22,8 @@ BLOCK = 512 << 10
 BLOCKS = 24
 DATA = random.Random(0).randbytes(BLOCKS * BLOCK)
 GROUP = ("--cache-group", "g")
-PATIENT = ("--group-timeout", "60s")
-READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # keeps hardly anything itself
+LONG_TIMEOUT = ("--group-timeout", "60s")
+READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # a member that caches almost nothing itself
 
 
 @contextlib.contextmanager
@@ -34,15 +34,16 @@ def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
     try:
         yield process
     finally:
-        process.tell(signal.SIGCONT)
+        process.send_signal(signal.SIGCONT)
         process.stop()
 
 
 def members(cluster: Cluster) -> list[int]:
-    """The size of each member's group."""
-    leader = cluster.place(cluster.leader()).listen if cluster.founded else cluster.address  # only it knows the sessions
+    """Return the size of the group as reported for each member's session."""
+    # Only the leader knows the sessions.
+    leader = cluster.place(cluster.leader()).listen if cluster.founded else cluster.address
     sessions = json.loads(cluster.keelfs("status", leader, "--json").stdout)["server"]["sessions"]
-    return [one["cache_group_members"] for one in sessions if one["cache_group"] == "g"]
+    return [session["cache_group_members"] for session in sessions if session["cache_group"] == "g"]
 
 
 def cached(cluster: Cluster, name: str = "*") -> list[Path]:
@@ -50,25 +51,25 @@ def cached(cluster: Cluster, name: str = "*") -> list[Path]:
 
 
 def check(path: Path, seed: int = 0) -> None:
-    """Small reads at random, then all of the file, without the kernel's cache."""
+    """Verify random pages and then the whole file against DATA, bypassing the kernel's page cache."""
     rng, fd = random.Random(seed), os.open(path, os.O_RDONLY | os.O_DIRECT)
     try:
         with mmap.mmap(-1, 4096) as page, mmap.mmap(-1, BLOCK) as whole:
-            for buffer, at in [
+            for buffer, offset in [
                 *((page, 4096 * rng.randrange(len(DATA) // 4096)) for _ in range(50)),
                 *((whole, BLOCK * number) for number in range(BLOCKS)),
             ]:
-                assert os.preadv(fd, [buffer], at) == len(buffer)
-                assert buffer[:] == DATA[at : at + len(buffer)]
+                assert os.preadv(fd, [buffer], offset) == len(buffer)
+                assert buffer[:] == DATA[offset : offset + len(buffer)]
     finally:
         os.close(fd)
 
 
-def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program(home: Path) -> None:
+def test_a_cache_group_serves_reads_without_the_store_and_masks_member_faults(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--block-size", "512KiB")
-        with cache(cluster, "one", *PATIENT) as one, cache(cluster, "two", *PATIENT) as two:
-            writer, reader = (cluster.mount(name, *READER, *PATIENT) for name in ("writer", "reader"))
+        with cache(cluster, "one", *LONG_TIMEOUT) as first_cache, cache(cluster, "two", *LONG_TIMEOUT) as second_cache:
+            writer, reader = (cluster.mount(name, *READER, *LONG_TIMEOUT) for name in ("writer", "reader"))
             assert members(cluster) == [4] * 4
             assert re.search(r"\bg +test +4\b", cluster.keelfs("status", cluster.address).stdout)
             (writer / "model").write_bytes(DATA)
@@ -83,18 +84,19 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
                 os.rename(f"{path}.away", path)
 
             for path in cached(cluster):
-                path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
-            said = cluster.keelfs("fsck", cluster.url, "--cache-dir", home / "one.cache", check=False)
-            assert ".group is damaged" in said.stdout + said.stderr
+                intact = path.read_bytes()
+                path.write_bytes(bytes([intact[0] ^ 1]) + intact[1:])
+            fsck = cluster.keelfs("fsck", cluster.url, "--cache-dir", home / "one.cache", check=False)
+            assert ".group is damaged" in fsck.stdout + fsck.stderr
             check(reader / "model", 1)
             hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")
             wait_for(lambda: "the cache group has changed" in cluster.log("hasty"), "the list of members")
-            one.tell(signal.SIGSTOP)
+            first_cache.send_signal(signal.SIGSTOP)
             check(hasty / "model", 2)
             assert "avoiding a member" in cluster.log("hasty")
-            two.kill()
+            second_cache.kill()
             check(hasty / "model", 3)
-        assert one.wait() == 0
+        assert first_cache.wait() == 0
         assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
 
 
@@ -112,8 +114,8 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
             (writer / name).write_bytes(data)
         files |= {"pieces": DATA[:30_000], "clone": files["large"]}
         with open(writer / "pieces", "wb", buffering=0) as file:
-            for at in range(0, 30_000, 10_000):  # too few for the mount to merge them
-                file.write(DATA[at : at + 10_000])
+            for offset in range(0, 30_000, 10_000):  # too few for the mount to merge them
+                file.write(DATA[offset : offset + 10_000])
                 os.fsync(file.fileno())
         with open(writer / "large", "rb") as source, open(writer / "clone", "wb") as target:
             assert os.copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
@@ -122,16 +124,17 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
 
-        reader = cluster.mount("reader", *GROUP, *PATIENT, "--no-prefetch", url=cluster.url_of("loaded"))
+        reader = cluster.mount("reader", *GROUP, *LONG_TIMEOUT, "--no-prefetch", url=cluster.url_of("loaded"))
         assert {name: (reader / name).read_bytes() for name in files} == files
         cluster.unmount("reader")
-        assert {path.suffix for path in cached(cluster, "reader")} == {".group"}  # it would keep other blocks for itself
+        # Blocks without a digest would be cached privately, with another suffix.
+        assert {path.suffix for path in cached(cluster, "reader")} == {".group"}
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 @pytest.mark.rotating(2)
-def test_reads_go_on_with_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
+def test_group_reads_survive_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--block-size", "512KiB")
         (home / "full.cache").mkdir()
@@ -149,7 +152,7 @@ def test_reads_go_on_with_a_full_disk_frozen_members_and_a_failover(home: Path, 
         wait_for(lambda: members(cluster) == [4] * 4, "the members to return", every_s=0.2)
         assert cluster.log("reader").count("the cache group has changed") == changes
 
-        frozen.tell(signal.SIGSTOP)
+        frozen.send_signal(signal.SIGSTOP)
         check(reader / "model", 1)
         log = cluster.log("reader")  # the member may have been avoided already, which is logged only once
         assert log.count("avoiding a member") > log.count("cache group answers again")

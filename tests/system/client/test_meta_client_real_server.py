@@ -1,4 +1,4 @@
-"""The metadata client against the real server, killed under load: every create is there, once, and its session goes on."""
+"""The metadata client against a real server that is killed under load: creates apply exactly once, and the session survives."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
         n = 0
         while not stop:
             name = b"%d-%d" % (worker, n)
-            await client.change(exclusive(client, name))  # applied twice, it would be EEXIST
+            await client.change(exclusive(client, name))  # a duplicate would fail with EEXIST
             acknowledged.append(name)
             n += 1
 
     workers = [asyncio.create_task(work(n)) for n in range(WORKERS)]
     for killed in range(ROUNDS):
-        reached = len(acknowledged) + rng.randrange(50, 400)
-        await until(lambda: len(acknowledged) >= reached or any(w.done() for w in workers))  # noqa: B023
+        goal = len(acknowledged) + rng.randrange(50, 400)
+        await until(lambda: len(acknowledged) >= goal or any(w.done() for w in workers))  # noqa: B023
         await server.kill()
         await server.start()
         await until(lambda: client.connector.reconnects == killed + 1 or any(w.done() for w in workers))  # noqa: B023
@@ -80,15 +80,15 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
     await client.close()
 
 
-async def test_an_open_file_without_names_lives_through_a_restart_until_it_is_released(server: Server) -> None:
+async def test_an_open_unlinked_file_survives_a_server_restart_until_released(server: Server) -> None:
     await server.make_volume("data")
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
-    made = await client.change(exclusive(client, b"f"))
-    ino = int.from_bytes(made.attr[:8], "little")
+    reply = await client.change(exclusive(client, b"f"))
+    ino = int.from_bytes(reply.attr[:8], "little")
     await client.change(pb.Request(unlink=pb.Unlink(parent=client.root, name=b"f", cred=pb.Cred(skip_checks=True))))
     await server.kill()
     await server.start()
-    assert (await client.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr[:8] == made.attr[:8]
+    assert (await client.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr[:8] == reply.attr[:8]
     client.release(ino)
 
     async def gone() -> bool:
@@ -99,12 +99,12 @@ async def test_an_open_file_without_names_lives_through_a_restart_until_it_is_re
         return False
 
     deadline = asyncio.get_running_loop().time() + 20
-    while not await gone():  # each turn is a round trip
+    while not await gone():  # needs no pause: each iteration waits for the server
         assert asyncio.get_running_loop().time() < deadline
     await client.close()
 
 
-async def test_numbers_are_allocated_from_the_real_counters(server: Server) -> None:
+async def test_slice_and_inode_numbers_are_allocated_by_the_real_server(server: Server) -> None:
     await server.make_volume("data")
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
     slices = [await client.slice_ids.next() for _ in range(5000)]

@@ -1,7 +1,7 @@
-"""A cluster of real nodes with a client that works while one node is damaged or attacked. Shared by those tests.
+"""Helpers for tests that damage or attack one node of a real cluster while a client keeps working.
 
-The client is a MetaClient in a thread of its own. It makes one directory after the other and remembers which were acknowledged;
-an error that reaches it is a failure of the test.
+The client is a MetaClient in its own thread. It creates directories one after another and records which were acknowledged. Any
+error that reaches it fails the test.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.kit.real.cluster import Cluster, connect, keelfs
 from tests.kit.waiting import let_pass_async, wait_for
 
 ROOT: Final = pb.Cred(uid=0, gid=0, skip_checks=True)
-PAUSE_S: Final = 0.01  # between two changes: the machine is shared
+PAUSE_S: Final = 0.01  # between changes, because the machine is shared
 
 
 class Worker:
-    """The client. `acknowledged` are the names that the cluster has confirmed; `check` after the end of it all."""
+    """The background client. `acknowledged` lists the names that the cluster has confirmed, which are checked on exit."""
 
     def __init__(self, cluster: Cluster, prefix: str = "w") -> None:
         self._cluster = cluster
@@ -48,25 +48,25 @@ class Worker:
         number = 0
         while not self._stop.is_set():
             name = f"{self._prefix}{number}".encode()
-            await client.change(mkdir(client.root, name))  # done twice, it would fail
+            await client.change(mkdir(client.root, name))  # a duplicate would fail with EEXIST
             self.acknowledged.append(name)
             number += 1
             await let_pass_async(PAUSE_S, "a light load")
         await client.close()
 
-    def goes_on(self, count: int = 10) -> None:
-        """Until so many more changes were acknowledged."""
+    def wait_for_progress(self, count: int = 10) -> None:
+        """Wait until `count` more changes have been acknowledged."""
         goal = len(self.acknowledged) + count
         wait_for(lambda: len(self.acknowledged) >= goal or self.errors, f"{count} more changes")
         assert not self.errors, self.errors
 
     def check(self) -> None:
-        """All is well: everything that was acknowledged is there, and all nodes hold the same."""
+        """Stop the client, and assert that it got no error, that no acknowledged change is lost, and that all nodes agree."""
         self._stop.set()
         self._thread.join(60)
         assert not self.errors, self.errors
-        there = run(names_in_root(self._cluster))
-        missing = [name for name in self.acknowledged if name not in there]
+        names = run(names_in_root(self._cluster))
+        missing = [name for name in self.acknowledged if name not in names]
         assert not missing, f"{len(missing)} of {len(self.acknowledged)} acknowledged changes are gone: {missing[:5]!r}"
         self._cluster.same_state()
 
@@ -82,7 +82,7 @@ class Worker:
 
 
 def run(body: Coroutine[Any, Any, Any]) -> Any:
-    """One conversation with the cluster."""
+    """Run a client coroutine on a new event loop, and return its result."""
     return asyncio.run(body)
 
 
@@ -108,11 +108,11 @@ def ino_of(response: pb.Response) -> int:
 
 
 async def add_bulk(cluster: Cluster, name: bytes, count: int, value: bytes) -> None:
-    """A directory with so many others in it, each with an extended attribute of this value."""
+    """Create the directory `name` with `count` subdirectories, each with an extended attribute that holds `value`."""
     client = await connect(cluster.url)
     top = ino_of(await client.change(mkdir(client.root, name)))
-    made = await asyncio.gather(*(client.change(mkdir(top, b"%d" % number)) for number in range(count)))
-    for answer in made:
+    replies = await asyncio.gather(*(client.change(mkdir(top, b"%d" % number)) for number in range(count)))
+    for answer in replies:
         change = pb.SetXattr(ino=ino_of(answer), name=b"user.bulk", value=value, cred=ROOT)
         await client.change(pb.Request(setxattr=change))
     await client.close()
@@ -132,7 +132,7 @@ def index_of(cluster: Cluster, name: str) -> int:
 
 
 def replace(cluster: Cluster, name: str) -> None:
-    """The operator's way out: stop the node, remove it, add it anew with an empty directory, wait until it votes."""
+    """Replace a node as an operator would: stop it, remove it, add it with an empty data directory, and promote it."""
     cluster.nodes[name].stop()
     data, settings = cluster.data(name), cluster.plan.settings(cluster.place(name))
     shutil.rmtree(data, ignore_errors=True)
@@ -146,20 +146,20 @@ def replace(cluster: Cluster, name: str) -> None:
 
 
 def refused_start(cluster: Cluster, name: str) -> str:
-    """Start a node that must not start: exit code 5, and what it says, in one line and without a traceback."""
-    done = keelfs("server", "--data", cluster.data(name), *cluster.options, check=False)
-    return one_line(done)
+    """Start a node that must refuse to start, with exit code 5 and no traceback. Return its output joined into one line."""
+    process = keelfs("server", "--data", cluster.data(name), *cluster.options, check=False)
+    return one_line(process)
 
 
-def one_line(done: subprocess.CompletedProcess[str], code: int = 5) -> str:
-    said = " ".join((done.stdout + done.stderr).split())
-    assert done.returncode == code, f"exit code {done.returncode}: {said[-2000:]}"
-    assert "Traceback" not in said, said
-    return said
+def one_line(process: subprocess.CompletedProcess[str], code: int = 5) -> str:
+    output = " ".join((process.stdout + process.stderr).split())
+    assert process.returncode == code, f"exit code {process.returncode}: {output[-2000:]}"
+    assert "Traceback" not in output, output
+    return output
 
 
 class Log:
-    """What a node says from now on."""
+    """The part of a node's log that is written after this object was created."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.path: Path = cluster.home / f"{name}.log"
@@ -172,7 +172,7 @@ class Log:
             return file.read().decode("utf-8", "replace")
 
     def says(self, pattern: str) -> None:
-        """Until it does."""
+        """Wait until the log matches `pattern`."""
         wait_for(lambda: re.search(pattern, self.text), f"{pattern!r} in {self.path.name}:\n{self.text[-1500:]}")
 
     @property

@@ -1,6 +1,7 @@
 """A client that talks to one node only, and checks that it sees everything acknowledged to a SteadyWriter.
 
-Every answer must show everything that was acknowledged before the question was asked; a node that cannot know must not answer.
+Every reply must include all changes that were acknowledged before the request was sent. A node that cannot guarantee this must
+not reply.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ from tests.system.cluster.steady_writer import SteadyWriter
 
 
 class DirectReader:
-    """`answers`: how many there were; `stale`: files that were acknowledged and not shown; `refusals`: the reasons of the node,
-    with the time."""
+    """Keeps looking up the writer's newest file at one node, in a thread.
+
+    `answers` counts the replies. `stale` has the numbers of acknowledged files that the node did not find. `refusals` has the
+    time and the reason of each disconnection.
+    """
 
     def __init__(self, address: str, tls: ClientTlsFiles, volume: str, writer: SteadyWriter) -> None:
         self.answers = 0
@@ -39,8 +43,8 @@ class DirectReader:
             peer = Peer(self._address, self._tls.current())
             try:
                 await self._read(await peer.attach(self._volume))
-            except Disconnected as ended:
-                self.refusals.append((time.monotonic(), ended.end.reason if ended.end is not None else str(ended)))
+            except Disconnected as error:
+                self.refusals.append((time.monotonic(), error.end.reason if error.end is not None else str(error)))
             finally:
                 await peer.close()
             await let_pass_async(0.05, "between connections")
@@ -48,18 +52,18 @@ class DirectReader:
     async def _read(self, peer: Peer) -> None:
         folder = ino_of(await peer.lookup(self._writer.folder.name.encode()))
         while not self._stop.is_set():
-            done = await until(lambda: self._writer.done, "the first file")
-            answer = await peer.lookup(b"f%d" % (done - 1), folder)
+            file_count = await until(lambda: self._writer.done, "the first file")
+            answer = await peer.lookup(b"f%d" % (file_count - 1), folder)
             self.answers += 1
             if answer.errno:
                 assert answer.errno == errno.ENOENT, answer
-                self.stale.append(done - 1)
+                self.stale.append(file_count - 1)
             await let_pass_async(0.002, "still several reads for each file")
 
     def more(self, count: int) -> None:
-        """Wait for so many more answers."""
-        wanted = self.answers + count
-        wait_for(lambda: self.answers >= wanted, f"{count} more answers")
+        """Wait for `count` more replies."""
+        goal = self.answers + count
+        wait_for(lambda: self.answers >= goal, f"{count} more answers")
 
     def __enter__(self) -> Self:
         self._thread.start()

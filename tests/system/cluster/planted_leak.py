@@ -1,4 +1,4 @@
-"""A mount or server that answers `census_of`, and in which a mount keeps each inode that it removes; see `Process.patch`."""
+"""A patch (see `Process.patch`) that makes a mount or server answer `census_of`, and makes a mount leak unlinked inodes."""
 
 from bench.churn.counted import answer_signal
 from keelfs.client.files.metadata_cache import MetadataCache

@@ -1,7 +1,9 @@
-"""A program on a mount that creates one empty file after the other and counts those that were acknowledged.
+"""A program on a mount that creates empty files one after another, and counts those that were acknowledged.
 
-Mount with `-o dirsync`: otherwise the mount acknowledges, and not the service.
-It never has a file open: whoever starts a process would inherit that, and close it, and wait for a cluster that a test has cut.
+Mount with `-o dirsync`. Otherwise the mount acknowledges a file before the service has it.
+
+The program never opens a file. A subprocess of the test would inherit the descriptor, and closing it would block while the
+cluster is unreachable.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 
 class SteadyWriter:
-    """`done`: how many of the files f0, f1, ... were acknowledged."""
+    """Creates the files f0, f1, ... in a thread. `done` counts those that were acknowledged."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -36,9 +38,9 @@ class SteadyWriter:
             self.failed.append(error)
 
     def more(self, count: int) -> None:
-        """Wait for so many more; the test fails when the program did."""
-        wanted = self.done + count
-        wait_for(lambda: self.done >= wanted or self.failed, f"{count} more files")
+        """Wait for `count` more files. Fails the test if the writer has got an error."""
+        goal = self.done + count
+        wait_for(lambda: self.done >= goal or self.failed, f"{count} more files")
         self.check()
 
     def check(self) -> None:

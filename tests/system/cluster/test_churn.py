@@ -28,9 +28,9 @@ def test_the_census_finds_only_the_planted_leak(home: Path) -> None:
         for first in range(0, 10 * JOBS, JOBS):
             for number in range(first, first + JOBS):
                 run_job(mounts, number)
-            for program, taken in censuses.items():
-                taken.append(census_of(program))
-            grown = [leaks(taken, JOBS // 4) for taken in censuses.values()]
+            for program, samples in censuses.items():
+                samples.append(census_of(program))
+            grown = [leaks(samples, JOBS // 4) for samples in censuses.values()]
             if list(map(set, grown)) == expected:
                 return
         pytest.fail(f"expected only the planted leak, but these grew: {grown}")

@@ -1,5 +1,8 @@
-"""Strangers at every port of real nodes, with a client at work: they are turned away, memory and logs stay bounded, and nobody
-else notices. Strangers that show a certificate come from another cluster, are no node, or are another node."""
+"""Attacks on every port of real nodes, while a client works.
+
+The attackers are rejected, memory and logs stay bounded, and the client is unaffected. Attackers with a certificate use one
+from another cluster, a client's, or that of a different node.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ from tests.system.cluster.cluster_bench import Log, Worker
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 PORTS = ("listen", "admin", "peer")
-GROWTH_BYTES = 48 << 20  # of a node's own memory, whatever it is sent
-LOG_BYTES = 256 << 10  # of a node's log, however often it is sent it
+GROWTH_BYTES = 48 << 20  # the most that an attack may add to a node's anonymous memory
+LOG_BYTES = 256 << 10  # the most that an attack may add to a node's log
 HALF_OPEN = 300
 A_GIB = struct.pack(">I", 1 << 30)
 GREETINGS = {
@@ -47,31 +50,31 @@ def cluster(module_home: Path) -> Iterator[Cluster]:
 
 
 def addresses(cluster: Cluster) -> list[tuple[str, str, tuple[str, int]]]:
-    """Node, kind of port, address; of a leader and of followers."""
-    found = []
+    """Return (node name, kind of port, address) for every port of every node."""
+    ports = []
     for node in cluster.plan.nodes:
         for kind in PORTS:
             host, _, port = getattr(node, kind).rpartition(":")
-            found.append((node.name, kind, (host, int(port))))
-    return found
+            ports.append((node.name, kind, (host, int(port))))
+    return ports
 
 
 def own_memory(cluster: Cluster, name: str) -> int:
-    """Bytes that are not of files."""
+    """Return the node's anonymous resident memory, in bytes."""
     status = Path(f"/proc/{cluster.nodes[name].pid}/status").read_text()
     return int(next(line for line in status.splitlines() if line.startswith("RssAnon")).split()[1]) * 1024
 
 
 @contextlib.contextmanager
 def unharmed(cluster: Cluster) -> Iterator[Worker]:
-    """What is done meanwhile costs no node memory, and the client at work nothing."""
+    """Assert that the block causes no client error, no change of leader, and only bounded growth of memory and logs."""
     with Worker(cluster, os.urandom(4).hex()) as worker:
-        worker.goes_on()
+        worker.wait_for_progress()
         memory = {name: own_memory(cluster, name) for name in cluster.nodes}
         logs = {name: Log(cluster, name) for name in cluster.nodes}
         leader = cluster.leader()
         yield worker
-        worker.goes_on(50)
+        worker.wait_for_progress(50)
         for name, before in memory.items():
             assert own_memory(cluster, name) - before < GROWTH_BYTES, name
             assert logs[name].bytes < LOG_BYTES, name
@@ -79,8 +82,8 @@ def unharmed(cluster: Cluster) -> Iterator[Worker]:
         assert cluster.leader() == leader
 
 
-def is_over(connection: socket.socket) -> bool:
-    """The other side has ended it, perhaps after some words."""
+def is_closed_by_peer(connection: socket.socket) -> bool:
+    """Discard incoming data, and return whether the peer closes the connection before a read times out."""
     connection.settimeout(30)
     try:
         while connection.recv(65536):
@@ -93,7 +96,7 @@ def is_over(connection: socket.socket) -> bool:
 
 
 @pytest.mark.parametrize("greeting", GREETINGS)
-def test_invalid_bytes_end_the_connection(cluster: Cluster, greeting: str) -> None:
+def test_every_port_closes_a_connection_that_sends_garbage(cluster: Cluster, greeting: str) -> None:
     with unharmed(cluster):
         for name, kind, address in addresses(cluster):
             for _ in range(5):
@@ -101,7 +104,7 @@ def test_invalid_bytes_end_the_connection(cluster: Cluster, greeting: str) -> No
                     with contextlib.suppress(ConnectionError):
                         connection.sendall(GREETINGS[greeting])
                         connection.shutdown(socket.SHUT_WR)
-                    assert is_over(connection), (name, kind)
+                    assert is_closed_by_peer(connection), (name, kind)
 
 
 def test_many_silent_connections_do_not_block_new_ones(cluster: Cluster) -> None:
@@ -116,7 +119,7 @@ def test_many_silent_connections_do_not_block_new_ones(cluster: Cluster) -> None
 
 
 def refused(address: tuple[str, int], context: ssl.SSLContext) -> bool:
-    """No connection comes about; TLS 1.3 says so with the first thing that is read."""
+    """Return whether the server rejects the TLS connection. With TLS 1.3, the client only notices at its first read."""
     try:
         with socket.create_connection(address, timeout=10) as plain, context.wrap_socket(plain) as connection:
             connection.settimeout(10)
@@ -127,8 +130,8 @@ def refused(address: tuple[str, int], context: ssl.SSLContext) -> bool:
         return True
 
 
-def a_context(ca: Path, files: TlsFiles | None) -> ssl.SSLContext:
-    """A client that trusts whom it must, and shows this certificate or none."""
+def tls_context(ca: Path, files: TlsFiles | None) -> ssl.SSLContext:
+    """Return a client context that trusts `ca` and presents the certificate in `files`, if any."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_verify_locations(ca)
@@ -137,10 +140,10 @@ def a_context(ca: Path, files: TlsFiles | None) -> ssl.SSLContext:
     return context
 
 
-def test_certificates_of_another_cluster_expired_ones_and_none_open_no_port(cluster: Cluster, tmp_path: Path) -> None:
+def test_every_port_rejects_foreign_expired_and_missing_certificates(cluster: Cluster, tmp_path: Path) -> None:
     other = tmp_path / "other"
     make_all(other, ["n1"], ["127.0.0.1"], ["admin"])
-    ours = cluster.plan.certs / f"{CA_NAME}.crt"
+    cluster_ca = cluster.plan.certs / f"{CA_NAME}.crt"
     expired = tmp_path / "expired"
     make_ca(expired, clock=lambda: 0.0)
     make_node(expired, "n1", ("127.0.0.1",), days=1, clock=lambda: 0.0)
@@ -152,30 +155,30 @@ def test_certificates_of_another_cluster_expired_ones_and_none_open_no_port(clus
     }
     with unharmed(cluster):
         for name, kind, address in addresses(cluster):
-            for who, files in strangers.items():
-                if files is not None or kind != "listen":  # there, a token may follow the handshake
-                    assert refused(address, a_context(ours, files)), (who, name, kind)
+            for attacker, files in strangers.items():
+                if files is not None or kind != "listen":  # the client port accepts a token after the handshake
+                    assert refused(address, tls_context(cluster_ca, files)), (attacker, name, kind)
         env = {name: value for name, value in cluster.env.items() if not name.startswith("KEELFS_TLS")}
-        done = keelfs("compact", cluster.url, "--tls-ca", ours, check=False, env=env)
-        assert (done.returncode, "neither a KeelFS certificate nor a token" in done.stderr) == (12, True), done.stderr
+        process = keelfs("compact", cluster.url, "--tls-ca", cluster_ca, check=False, env=env)
+        assert (process.returncode, "neither a KeelFS certificate nor a token" in process.stderr) == (12, True), process.stderr
 
 
-def test_a_client_and_another_node_are_no_peer(cluster: Cluster) -> None:
-    """A good certificate of this cluster: its name must be the one that the handshake claims, and a node's."""
+def test_the_peer_port_drops_a_bad_handshake_despite_a_valid_certificate(cluster: Cluster) -> None:
+    """A valid certificate of this cluster is not enough: it must be a node's, with the name that the handshake claims."""
     certs = cluster.plan.certs
-    ours = certs / f"{CA_NAME}.crt"
+    cluster_ca = certs / f"{CA_NAME}.crt"
     garbage = struct.pack(">I", 64) + random.Random(2).randbytes(64)
     with unharmed(cluster):
         for node in cluster.plan.nodes:
             host, _, port = node.peer.rpartition(":")
             for name in ("admin", "n3"):
-                context = a_context(ours, TlsFiles.of(certs, name))
+                context = tls_context(cluster_ca, TlsFiles.of(certs, name))
                 with (
                     contextlib.suppress(ssl.SSLError, ConnectionError),
                     socket.create_connection((host, int(port)), timeout=10) as plain,
                     context.wrap_socket(plain) as connection,
                 ):
                     connection.sendall(garbage)
-                    assert is_over(connection), (node.name, name)
+                    assert is_closed_by_peer(connection), (node.name, name)
         wait_for(lambda: bench.index_of(cluster, "n1") > 0, "an answer")
         cluster.healthy()

@@ -1,6 +1,7 @@
-"""The CA and all certificates of a running cluster are replaced as docs/operations/replace-the-ca.md says.
-Programs on two mounts
-notice nothing, and a thief with the old files is locked out."""
+"""The CA and all certificates of a running cluster are replaced as docs/operations/replace-the-ca.md describes.
+
+Programs on two mounts notice nothing, and a thief with the old files is locked out.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ EXPIRY = "keelfs_certificate_expiry_timestamp_seconds"
 
 
 def copy(source: Path, target: Path, *patterns: str) -> None:
-    """As cp(1) does it: not atomically."""
+    """Copy the matching files non-atomically, like cp(1)."""
     for pattern in patterns:
         for path in source.glob(pattern):
             shutil.copy(path, target)
@@ -51,30 +52,33 @@ def connect(address: str, files: TlsFiles) -> ssl.SSLSocket:
 
 
 def is_answered(address: str, files: TlsFiles) -> bool:
-    """Every port says something to a client whose certificate it accepts."""
-    with contextlib.suppress(ssl.SSLError, ConnectionError), connect(address, files) as line:
-        line.sendall(b"GET / HTTP/1.1\r\nHost: keelfs\r\n\r\n")
-        return bool(line.recv(1))
+    """Return whether the port replies. Every port does so if it accepts the client's certificate."""
+    with contextlib.suppress(ssl.SSLError, ConnectionError), connect(address, files) as connection:
+        connection.sendall(b"GET / HTTP/1.1\r\nHost: keelfs\r\n\r\n")
+        return bool(connection.recv(1))
     return False
 
 
 @contextlib.contextmanager
 def held_open(cluster: Cluster, files: TlsFiles) -> Iterator[None]:
-    """A session and a changelog stream, which the servers must end. tests/unit/raft/test_ca_rotation.py holds the peer port."""
+    """Hold a session and a changelog stream open during the block, and assert that the servers then close them.
+
+    tests/unit/raft/test_ca_rotation.py tests the same for the peer port.
+    """
     leader, pem = cluster.place(cluster.leader()), pem_bytes(files)
     credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.cert)
-    with connect(leader.listen, files) as line, grpc.secure_channel(leader.admin, credentials) as channel:
+    with connect(leader.listen, files) as connection, grpc.secure_channel(leader.admin, credentials) as channel:
         attach = meta_pb2.Attach(protocol=1, volume=VOLUME, client="thief")
-        line.sendall(MAGIC + framed(meta_pb2.ClientFrame(attach=attach).SerializeToString()))
-        assert line.recv(1)
+        connection.sendall(MAGIC + framed(meta_pb2.ClientFrame(attach=attach).SerializeToString()))
+        assert connection.recv(1)
         feed = changelog_pb2_grpc.ChangelogStub(channel).Watch(changelog_pb2.WatchRequest(from_now=True), timeout=DEADLINE_S)
         next(feed)
         yield
-        last = b"".join(iter(line.recv, b""))
-        assert any(why in last for why in (b"no longer trusted", b"not-leader", b"no-quorum"))  # the nodes reconnect too
-        with pytest.raises(grpc.RpcError) as ended:
+        last = b"".join(iter(connection.recv, b""))
+        assert any(reason in last for reason in (b"no longer trusted", b"not-leader", b"no-quorum"))  # the nodes reconnect too
+        with pytest.raises(grpc.RpcError) as raised:
             list(feed)
-        assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 @contextlib.contextmanager
@@ -105,22 +109,25 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     cluster.keelfs("cluster", "certs", "add-ca", "--key-lost", ca)
     copy(ca, certs, "ca.crt")
     stolen = shutil.copytree(certs, cluster.home / "stolen")
-    assert [one["trusted_by"] for one in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2
+    assert [authority["trusted_by"] for authority in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2
     writer.more(20)
 
     cluster.keelfs("cluster", "certs", "reissue", ca)
     copy(ca, certs, "n?.*", "admin.*", "ann.*")
-    wanted = [([], 0), (list(cluster.nodes), 2)]
-    wait_for(lambda: [(one["nodes"], one["sessions"]) for one in health(cluster)["cas"]] == wanted, "all use the new CA")
+    expected = [([], 0), (list(cluster.nodes), 2)]
+    wait_for(
+        lambda: [(authority["nodes"], authority["sessions"]) for authority in health(cluster)["cas"]] == expected,
+        "all use the new CA",
+    )
     writer.more(20)
 
     ports = [address for node in cluster.plan.nodes for address in (node.listen, node.admin, node.peer)]
     attempts = [(address, TlsFiles.of(stolen, name)) for address in ports for name in ("n1", "admin")]
-    assert all(is_answered(*one) for one in attempts)
+    assert all(is_answered(*attempt) for attempt in attempts)
     cluster.keelfs("cluster", "certs", "drop-ca", ca)
     with held_open(cluster, TlsFiles.of(stolen, "admin")):
         copy(ca, certs, "ca.crt")
-    assert not any(is_answered(*one) for one in attempts)
+    assert not any(is_answered(*attempt) for attempt in attempts)
     writer.more(20)
 
 
@@ -129,21 +136,21 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
 def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
-        certs, of_mount = cluster.plan.certs, f"127.0.0.1:{free_port_pair()}"
+        certs, mount_metrics = cluster.plan.certs, f"127.0.0.1:{free_port_pair()}"
         whole = cluster.mount("whole", "-o", "dirsync")
         (whole / "ann" / "marks").mkdir(parents=True)
         cluster.keelfs("cluster", "certs", "client", "ann", "--dir", certs, "--days", 3)
         cluster.keelfs("cluster", "certs", "renew", certs / "n2.crt", "--days", 3)
         cluster.keelfs("grant", "add", "ann", f"{cluster.url}/ann")
         as_ann = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "ann.crt", "--tls-key", certs / "ann.key")
-        part = cluster.mount("part", *as_ann, "--metrics", of_mount, url=f"{cluster.url}/ann")
+        part = cluster.mount("part", *as_ann, "--metrics", mount_metrics, url=f"{cluster.url}/ann")
 
         wait_for(lambda: all("expires on" in cluster.log(name) for name in ("part", "n2")), "warnings in the logs")
         before = health(cluster)
         assert "the certificate of n2" in str(before["problems"])
         assert "the certificate of ann" in str(before["warnings"])
         assert "ann expires soon" in " ".join(cluster.keelfs("status", cluster.place(cluster.leader()).listen).stdout.split())
-        assert scrape(of_mount)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
+        assert scrape(mount_metrics)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
 
         with (
             SteadyWriter(whole / "work") as writer,
@@ -157,14 +164,16 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
             assert any((change.path or b"").endswith(b"after") for change in watched)
             cluster.kill(leader := cluster.leader())
             writer.more(20)
-        assert scrape(of_mount)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
+        assert scrape(mount_metrics)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
 
-        of_node = f"127.0.0.1:{free_port_pair()}"
-        cluster.nodes[leader] = Process(["server", "--data", cluster.data(leader), "--metrics", of_node], home / "again.log")
+        node_metrics = f"127.0.0.1:{free_port_pair()}"
+        cluster.nodes[leader] = Process(
+            ["server", "--data", cluster.data(leader), "--metrics", node_metrics], home / "again.log"
+        )
         cluster.nodes[leader].start()
-        assert scrape(of_node)[EXPIRY] == describe(certs / f"{leader}.crt").not_after.timestamp()
+        assert scrape(node_metrics)[EXPIRY] == describe(certs / f"{leader}.crt").not_after.timestamp()
         cluster.same_state()
-        after = health(cluster)  # it rightly warns that the thief's mount is silent
+        after = health(cluster)  # includes an expected warning about the thief's silent session
         assert "certificate-expiring" not in {finding["kind"] for finding in after["problems"] + after["warnings"]}
         for name in ("part", "whole"):
             assert "the session has ended" not in cluster.log(name)
@@ -184,7 +193,7 @@ def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
             mirror.env = source.env
 
             def sessions(cluster: Cluster) -> list[int]:
-                return [one["sessions"] for one in health(cluster)["cas"]]
+                return [authority["sessions"] for authority in health(cluster)["cas"]]
 
             with SteadyWriter(mounted / "work") as writer:
                 source.keelfs("cluster", "certs", "reissue", certs)

@@ -1,4 +1,4 @@
-"""Three nodes on which an operation fails while it is applied: one volume pays for it, or the operator waives the entry."""
+"""An operation fails while three nodes apply it: either its volume is quarantined, or the operator waives the entry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WAIVE = "keelfs cluster waive ([0-9]+) --data"
 
 
 class FailingCluster(Cluster):
-    """Its nodes, or those that are named, fail on what is called `poison`."""
+    """A cluster in which the `failing` nodes fail to apply operations on the name `poison`."""
 
     def __init__(self, home: Path, failing: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
         self._failing = failing
@@ -44,30 +44,32 @@ class FailingCluster(Cluster):
         self.keelfs("format", self.url_of(name), "--store", f"file://{self.home}/objects-{name}")
 
     def started(self) -> None:
-        """All nodes serve again; a damaged volume is no hindrance."""
+        """Start all nodes, and wait until all are in the cluster again. A damaged volume does not prevent this."""
         self.start_nodes()
 
-        def together() -> bool:
+        def all_connected() -> bool:
             view = self.view()
             return view is not None and view.together == len(self.nodes)
 
-        wait_for(together, "all nodes together")
+        wait_for(all_connected, "all nodes together")
 
     def fail(self) -> list[str]:
-        """Until a majority has ended, each with what to do: the last node can commit nothing, and waits. Then that one is
-        stopped."""
+        """Wait until a majority has exited, stop the cluster, and return the nodes whose logs advise `cluster waive`.
 
-        def ended() -> list[str]:
+        The last node may not fail by itself, because it cannot commit the entry without the others.
+        """
+
+        def exited() -> list[str]:
             return [name for name, node in self.nodes.items() if not node.runs and node.wait()]
 
-        wait_for(lambda: len(ended()) >= 2, "a majority to fail")
-        failed = ended()
+        wait_for(lambda: len(exited()) >= 2, "a majority to fail")
+        failed = exited()
         self.stop()
         return [name for name in failed if re.search(WAIVE, self.log(name))]
 
 
 def refusal_of(path: Path) -> int | None:
-    """The errno of making a file, None when it is made."""
+    """Try to write a file. Return the errno, or None on success."""
     try:
         path.write_bytes(b"data")
     except OSError as error:
@@ -75,7 +77,7 @@ def refusal_of(path: Path) -> int | None:
     return None
 
 
-def test_an_apply_that_fails_costs_one_volume_its_writes(home: Path) -> None:
+def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
     with FailingCluster(home) as cluster:
         cluster.start()
         cluster.add_volume("other")
@@ -105,7 +107,7 @@ def test_an_apply_that_fails_costs_one_volume_its_writes(home: Path) -> None:
         cluster.same_state()
 
 
-def test_a_leader_that_fails_alone_is_found_out_and_no_program_notices(home: Path) -> None:
+def test_a_leader_that_alone_fails_to_apply_exits_without_client_errors(home: Path) -> None:
     with FailingCluster(home, failing=("n1",)) as cluster:
         cluster.start()
         main = cluster.mount("main")
@@ -119,7 +121,7 @@ def test_a_leader_that_fails_alone_is_found_out_and_no_program_notices(home: Pat
         assert "damaged, read-only" not in cluster.keelfs("volume", "list", cluster.url).stdout
 
 
-def test_an_entry_that_no_volume_owns_is_waived_and_nothing_acknowledged_is_lost(home: Path) -> None:
+def test_waiving_a_failing_entry_without_a_volume_loses_no_acknowledged_change(home: Path) -> None:
     with FailingCluster(home) as cluster:
         cluster.start()
         main = cluster.mount("main")
@@ -133,10 +135,10 @@ def test_an_entry_that_no_volume_owns_is_waived_and_nothing_acknowledged_is_lost
         cluster.start_nodes()
         assert len(cluster.fail()) >= 2, "they fail again at each start"
 
-        found = re.search(WAIVE, (home / f"{failed[0]}.log").read_text())
-        assert found is not None
+        match = re.search(WAIVE, (home / f"{failed[0]}.log").read_text())
+        assert match is not None
         for node in cluster.plan.nodes:
-            cluster.keelfs("cluster", "waive", found[1], "--data", cluster.plan.data(node))
+            cluster.keelfs("cluster", "waive", match[1], "--data", cluster.plan.data(node))
         cluster.started()
         assert (main / "before").read_bytes() == b"kept"
         assert refusal_of(main / "after") is None

@@ -1,5 +1,7 @@
-"""kill -9 of leaders, and of all nodes at once, under load on a mount: programs notice nothing, nothing acknowledged is lost or
-done twice, all nodes have the same state."""
+"""kill -9 of the leader, and of all nodes at once, while a mount is under load.
+
+Programs see no error, no acknowledged change is lost or applied twice, and all nodes end with the same state.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ import pytest
 
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
-from tests.kit.real.crash_model import Seen, look
+from tests.kit.real.crash_model import ObservedEntry, scan_tree
 from tests.kit.real.crash_rounds import Load
 from tests.kit.real.offline import state_violations
 from tests.kit.waiting import let_pass
@@ -18,12 +20,12 @@ from tests.system.cluster.steady_writer import SteadyWriter
 
 
 class Rounds:
-    """Loads one after the other on one mount, and kills under each of them."""
+    """Runs successive workloads on one mount, and kills nodes during each of them."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._rng = random.Random()
-        self._looks: dict[Path, dict[str, Seen]] = {}
+        self._verified_trees: dict[Path, dict[str, ObservedEntry]] = {}
 
     def life(self, seed: int) -> None:
         """Run one load, which must notice neither a kill of the leader nor one of all nodes."""
@@ -40,17 +42,17 @@ class Rounds:
             assert load.process.poll() is None, f"the load noticed: {load.failures()}"
             load.stop()
             assert not load.failures()
-            load.verify(self._looks, lost=False)
+            load.verify(self._verified_trees, lost=False)
         finally:
             load.abandon()
 
     def _kill_leader(self, load: Load) -> None:
         leader = self._cluster.leader()
         self._cluster.kill(leader)
-        if self._rng.random() < 0.5:  # the others go on without it for a while
+        if self._rng.random() < 0.5:  # let the other nodes run without it for a while
             load.wait_for_calls(self._rng.choice((20, 100)))
         self._cluster.nodes[leader].start()
-        self._cluster.healthy()  # two of three dead at once is the other step
+        self._cluster.healthy()  # losing the majority is left to `_kill_all`
 
     def _kill_all(self, load: Load) -> None:
         names = list(self._cluster.nodes)
@@ -60,7 +62,7 @@ class Rounds:
         self._cluster.healthy()
 
     def finish(self) -> None:
-        """Once more, with everything started anew: nothing has changed, all nodes have the same state, and it is sound."""
+        """Restart everything, and check that no file has changed and that all nodes have the same, valid state."""
         cluster = self._cluster
         cluster.same_state()
         cluster.unmount("mnt")
@@ -69,8 +71,8 @@ class Rounds:
             assert state_violations(cluster.data(name)) == []
         cluster.start_nodes(cluster.nodes)
         cluster.mount("mnt")
-        for folder, before in self._looks.items():
-            assert look(folder) == before, folder
+        for folder, before in self._verified_trees.items():
+            assert scan_tree(folder) == before, folder
         cluster.same_state()
 
 
@@ -85,8 +87,8 @@ def test_acknowledged_changes_survive_kills_of_leaders_and_of_all_nodes(home: Pa
         rounds.finish()
 
 
-def test_writes_go_on_while_the_old_leader_is_dead(home: Path) -> None:
-    """bench/pauses.py measures how long they wait."""
+def test_writes_continue_while_the_old_leader_is_dead(home: Path) -> None:
+    """bench/pauses.py measures how long the writes pause."""
     with Cluster(home, 3) as cluster:
         cluster.start()
         with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:

@@ -1,8 +1,10 @@
-"""Disks that were wiped, put back as they once were, or changed by themselves, under real nodes with a client at work: each is
-refused with a reason or repaired, the cluster goes on, and nothing that was acknowledged is lost.
+"""Wiped, rolled-back and corrupted disks under real nodes, while a client works.
 
-docs/reference/commands.md has the exit codes. The tests share a cluster; n3 is the node that is hurt, and each test heals
-it."""
+Each disk is either repaired or refused with a reason. The cluster stays available, and no acknowledged change is lost.
+docs/reference/commands.md has the exit codes.
+
+The tests share a cluster. Each damages n3, and repairs it at the end.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from tests.system.cluster.cluster_bench import Log, Worker, refused_start, repla
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
-#: A log that is soon shorter than an absence.
+#: Retains so little of the log that a stopped node soon needs a state image.
 SMALL = ("--log-segment", str(256 << 10), "--log-retain", "0", "--verify-interval", "0s")
 
 
@@ -42,9 +44,9 @@ def running(module_home: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def damaged(running: Cluster) -> Cluster:
-    """The cluster, in which all is well, and whose leader is not n3."""
+    """The shared cluster, healthy and with a leader other than n3, which the test will damage."""
     view = running.view()
-    if view is None or judge(view).level is not Level.OK:  # a test before has failed
+    if view is None or judge(view).level is not Level.OK:  # an earlier test has failed
         running.stop()
         running.start_nodes(("n1", "n2"))
         replace(running, "n3")
@@ -55,7 +57,7 @@ def damaged(running: Cluster) -> Cluster:
 
 
 def flip(path: Path, offset: int) -> None:
-    """One bit."""
+    """Flip one bit of the byte at `offset`."""
     with path.open("r+b") as file:
         file.seek(offset)
         (byte,) = file.read(1)
@@ -63,11 +65,11 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 0x10]))
 
 
-# -- disks that are not the member's any more --------------------------------------------------------------------------------
+# -- wiped and rolled-back disks ------------ --------------------------------------------------------------------------------
 
 
 def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster) -> None:
-    """Its name is the member's, its disk is not: with its vote the cluster could lose what the old disk had acknowledged."""
+    """The node has a member's name but not its disk. If it voted, entries that the old disk had acknowledged could be lost."""
     cluster, data = damaged, damaged.data("n3")
     with Worker(cluster, "wiped") as worker:
         cluster.nodes["n3"].stop()
@@ -77,12 +79,12 @@ def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster)
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
         log.says(r"the disk of n3 is not the one that was a member: remove the node from the cluster and add it again")
-        worker.goes_on()
+        worker.wait_for_progress()
         view = cluster.view()
         assert view is not None
         (n3,) = [node for node in view.nodes if node.name == "n3"]
         assert not n3.reachable
-        assert n3.node_id != n3.incarnation  # which is what `keelfs status` tells people
+        assert n3.node_id != n3.incarnation  # `keelfs status` reports this mismatch
         replace(cluster, "n3")
 
 
@@ -98,15 +100,15 @@ def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> Non
             cluster.nodes["n3"].start()
             log.says("connected to node n1")
             log.says("connected to node n2")
-            worker.goes_on()
+            worker.wait_for_progress()
             cluster.nodes["n3"].stop()
         shutil.rmtree(data)
         image.rename(data)
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
-        why = "another copy of it was started as often" if starts == 1 else r"it counts \d+ starts, and \d+ were seen"
-        log.says(f"the disk of n3 is an old copy: {why}.*Bring the newest disk back, or remove the node")
-        worker.goes_on()
+        reason = "another copy of it was started as often" if starts == 1 else r"it counts \d+ starts, and \d+ were seen"
+        log.says(f"the disk of n3 is an old copy: {reason}.*Bring the newest disk back, or remove the node")
+        worker.wait_for_progress()
         replace(cluster, "n3")
 
 
@@ -114,37 +116,37 @@ def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> Non
 
 
 def records(cluster: Cluster, name: str) -> list[tuple[Path, int, int]]:
-    """Where the log's records are: file, start, end. The node must not run."""
+    """Return (file, start, end) for each record in the log of a stopped node."""
     disk, data = RealDisk(), cluster.data(name)
     identity = load_identity(disk, str(data))
     assert identity is not None
-    found = recover(disk, str(data / "wal"), identity.owner)
-    places = []
-    for segment in found.segments:
+    recovery = recover(disk, str(data / "wal"), identity.owner)
+    locations = []
+    for segment in recovery.segments:
         starts = [*segment.offsets, segment.end]
-        places += [(Path(segment.path), starts[i], starts[i + 1]) for i in range(len(segment.offsets))]
+        locations += [(Path(segment.path), starts[i], starts[i + 1]) for i in range(len(segment.offsets))]
         segment.close(disk)
-    return places
+    return locations
 
 
 def test_a_flipped_bit_among_acknowledged_entries_keeps_the_node_down(damaged: Cluster) -> None:
     cluster = damaged
     with Worker(cluster, "wal") as worker:
-        worker.goes_on(60)
+        worker.wait_for_progress(60)
         cluster.kill("n3")
-        places = records(cluster, "n3")
-        assert len(places) > 40
-        path, start, end = places[-30]
+        locations = records(cluster, "n3")
+        assert len(locations) > 40
+        path, start, end = locations[-30]
         flip(path, (start + end) // 2)
-        said = refused_start(cluster, "n3")
-        assert f"{path}: offset {start}: the record of entry" in said
-        assert "is damaged although it was acknowledged" in said
-        worker.goes_on()
+        output = refused_start(cluster, "n3")
+        assert f"{path}: offset {start}: the record of entry" in output
+        assert "is damaged although it was acknowledged" in output
+        worker.wait_for_progress()
         replace(cluster, "n3")
 
 
 def test_a_torn_end_of_the_log_is_cut_and_the_node_catches_up(damaged: Cluster) -> None:
-    """What a power loss in the middle of a write leaves: nobody was told of it."""
+    """Imitates a power loss in the middle of a write, whose entry was never acknowledged."""
     cluster = damaged
     with Worker(cluster, "torn") as worker:
         cluster.kill("n3")
@@ -160,19 +162,22 @@ def test_a_torn_end_of_the_log_is_cut_and_the_node_catches_up(damaged: Cluster) 
             file.write(data)
         flip(path, end + len(data) // 2)
         cluster.nodes["n3"].start()
-        worker.goes_on()
+        worker.wait_for_progress()
 
 
-def test_the_last_entry_is_missed_by_the_state_that_holds_it(damaged: Cluster) -> None:
-    """A damaged end cannot be told from a torn one, so it is cut; but then the log ends before the state. (When the state has
-    not come so far, the other nodes know that the entry was acknowledged: tests/unit/raft/peer/test_peer_book.py.)"""
+def test_a_node_refuses_to_start_if_its_log_ends_before_its_state(damaged: Cluster) -> None:
+    """A damaged last record looks like a torn write, so it is truncated. But then the log ends before the state.
+
+    If the state has not reached that entry, the other nodes know that it was acknowledged: see
+    tests/unit/raft/peer/test_peer_book.py.
+    """
     cluster = damaged
     bench.checkpoint(cluster, "n3")
     cluster.nodes["n3"].stop()
     path, start, end = records(cluster, "n3")[-1]
     flip(path, (start + end) // 2)
-    said = refused_start(cluster, "n3")
-    assert re.search(r"the state holds entries up to \d+, the log ends with \d+ although it was synced first", said), said
+    output = refused_start(cluster, "n3")
+    assert re.search(r"the state holds entries up to \d+, the log ends with \d+ although it was synced first", output), output
     replace(cluster, "n3")
     cluster.same_state()
 
@@ -181,7 +186,7 @@ def test_the_last_entry_is_missed_by_the_state_that_holds_it(damaged: Cluster) -
 
 
 def need_an_image(cluster: Cluster, name: str) -> None:
-    """n3 is stopped; what happens now is more than the logs of the others keep."""
+    """While n3 is stopped, write more than the other nodes' logs retain, so that n3 will need a state image."""
     bench.run(bench.add_bulk(cluster, name.encode(), 256, os.urandom(60 << 10)))
     last = bench.index_of(cluster, cluster.leader())
     for other in ("n1", "n2"):
@@ -189,45 +194,45 @@ def need_an_image(cluster: Cluster, name: str) -> None:
         bench.checkpoint(cluster, other)
 
 
-def in_the_middle(cluster: Cluster) -> Path:
-    """n3 runs in steps until a part of the state image is there, and is frozen then; the part."""
+def freeze_during_image_transfer(cluster: Cluster) -> Path:
+    """Let n3 run until it has received a part of a state image, leave it frozen, and return the partial file."""
     folder = cluster.data("n3") / "images"
-    found: list[Path] = []
+    parts: list[Path] = []
 
     def step() -> bool:
         cluster.freeze("n3")
-        if folder.exists() and look():
+        if folder.exists() and has_partial_image():
             return True
         cluster.thaw("n3")
         return False
 
-    def look() -> bool:
+    def has_partial_image() -> bool:
         with os.scandir(folder) as entries:
-            found[:] = [Path(entry.path) for entry in entries if entry.name.endswith(".part")]
-        return bool(found) and found[0].stat().st_size >= 3 << 20
+            parts[:] = [Path(entry.path) for entry in entries if entry.name.endswith(".part")]
+        return bool(parts) and parts[0].stat().st_size >= 3 << 20
 
     wait_for(step, "a part of a state image")
-    return found[0]
+    return parts[0]
 
 
-def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
+def test_a_corrupt_partial_state_image_is_detected_and_fetched_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
     with Worker(cluster, "part") as worker:
         need_an_image(cluster, "bulk")
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
-        part = in_the_middle(cluster)
+        part = freeze_during_image_transfer(cluster)
         flip(part, 1 << 20)
         cluster.kill("n3")
         assert part.exists()
         cluster.nodes["n3"].start()
         log.says(r"a state image was not installed: .*the chunk is damaged at byte")
-        worker.goes_on()
+        worker.wait_for_progress()
         cluster.healthy()
 
 
-def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Cluster) -> None:
+def test_a_state_image_corrupted_on_the_leaders_disk_is_recreated(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
     with Worker(cluster, "bad state image") as worker:
@@ -235,13 +240,13 @@ def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Clust
         leader = cluster.leader()
         log, follower = Log(cluster, leader), Log(cluster, "n3")
         cluster.nodes["n3"].start()
-        in_the_middle(cluster)
+        freeze_during_image_transfer(cluster)
         (image,) = (cluster.data(leader) / "images").glob("*.image")
         flip(image, image.stat().st_size - (1 << 20))
         cluster.thaw("n3")
         follower.says("a state image was not installed")
         log.says("a state image on the disk is damaged; another one is created: .*the chunk is damaged at byte")
-        worker.goes_on()
+        worker.wait_for_progress()
         cluster.healthy()
 
 
@@ -249,7 +254,7 @@ def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Clust
 
 
 def change_a_value(cluster: Cluster) -> None:
-    """In n3's database, which it has closed: a value is another one, and its page is as good as before."""
+    """Stop n3 and corrupt one value in its database, leaving the structure of the page valid."""
     secret = os.urandom(20).hex().encode()
     bench.run(bench.add_bulk(cluster, b"with a value " + secret[:8], 1, secret))
     last = bench.index_of(cluster, cluster.leader())
@@ -257,27 +262,27 @@ def change_a_value(cluster: Cluster) -> None:
     bench.checkpoint(cluster, "n3")
     cluster.nodes["n3"].stop()
     path = cluster.data("n3") / "state" / "data.mdb"
-    at = path.read_bytes().find(secret)
-    assert at > 0
-    while at >= 0:  # pages that are free have it too, maybe
-        flip(path, at)
-        at = path.read_bytes().find(secret)
+    offset = path.read_bytes().find(secret)
+    assert offset > 0
+    while offset >= 0:  # free pages may contain copies of the value
+        flip(path, offset)
+        offset = path.read_bytes().find(secret)
 
 
-def test_a_value_that_changed_by_itself_is_found_and_the_node_named(damaged: Cluster) -> None:
+def test_cluster_verify_names_the_node_with_a_silently_corrupted_value(damaged: Cluster) -> None:
     cluster = damaged
     with Worker(cluster, "value") as worker:
         change_a_value(cluster)
         cluster.nodes["n3"].start()
         cluster.healthy()
-        done = cluster.keelfs("cluster", "verify", cluster.url, check=False)
-        assert done.returncode == 1, done.stdout + done.stderr
-        assert "the state of n3 differs. Remove each such node, and add it again" in " ".join(done.stdout.split())
-        worker.goes_on()
+        process = cluster.keelfs("cluster", "verify", cluster.url, check=False)
+        assert process.returncode == 1, process.stdout + process.stderr
+        assert "the state of n3 differs. Remove each such node, and add it again" in " ".join(process.stdout.split())
+        worker.wait_for_progress()
         replace(cluster, "n3")
 
 
-def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Cluster) -> None:
+def test_periodic_verification_permanently_stops_a_corrupted_node(damaged: Cluster) -> None:
     cluster = damaged
     before = {name: process.arguments for name, process in cluster.nodes.items()}
     with Worker(cluster, "self") as worker:
@@ -285,18 +290,18 @@ def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Clu
             cluster.nodes[name].stop()
             cluster.nodes[name].arguments = [*before[name], "--verify-interval", "1s", "--log-retain", str(1 << 30)]
             cluster.nodes[name].start()
-            worker.goes_on()
+            worker.wait_for_progress()
         change_a_value(cluster)
         log = Log(cluster, "n3")
         leader = Log(cluster, cluster.leader())
-        leader.says("the nodes hold the same state")  # two of them: the third is away
+        leader.says("the nodes hold the same state")  # only n1 and n2, because n3 is down
         cluster.nodes["n3"].start()
         assert cluster.nodes["n3"].wait() == 5
         log.says("this node must not continue: a majority has another state than this node at entry")
         assert "Traceback" not in log.text
-        said = refused_start(cluster, "n3")
-        assert "The data on this disk is wrong; remove this node from the cluster, and add it again" in said
-        worker.goes_on()
+        output = refused_start(cluster, "n3")
+        assert "The data on this disk is wrong; remove this node from the cluster, and add it again" in output
+        worker.wait_for_progress()
         for name in ("n1", "n2"):
             cluster.nodes[name].arguments = before[name]
         replace(cluster, "n3")
@@ -331,25 +336,25 @@ REFUSALS = [
 ]
 
 
-def test_a_node_whose_small_files_are_hurt_does_not_start_and_says_which(damaged: Cluster) -> None:
+def test_a_node_with_a_damaged_control_file_refuses_to_start_and_names_it(damaged: Cluster) -> None:
     cluster, data = damaged, damaged.data("n3")
     with Worker(cluster, "files") as worker:
         cluster.nodes["n3"].stop()
-        for file, hurts, expected in REFUSALS:
-            good = (data / file).read_bytes()
-            for hurt in hurts:
-                hurt(data / file)
-                said = refused_start(cluster, "n3")
-                assert str(data) in said, (file, hurt.__name__, said)
-                assert re.search(expected, said), (file, hurt.__name__, said)
-                (data / file).write_bytes(good)
+        for file, corruptions, expected in REFUSALS:
+            original = (data / file).read_bytes()
+            for corrupt in corruptions:
+                corrupt(data / file)
+                output = refused_start(cluster, "n3")
+                assert str(data) in output, (file, corrupt.__name__, output)
+                assert re.search(expected, output), (file, corrupt.__name__, output)
+                (data / file).write_bytes(original)
                 (data / file).chmod(0o600)
-        worker.goes_on()
-        cluster.nodes["n3"].start()  # nothing was changed by all that
+        worker.wait_for_progress()
+        cluster.nodes["n3"].start()  # the refused starts have changed nothing
         cluster.healthy()
 
 
-def test_a_node_that_forgot_how_often_it_was_started_is_taken_for_an_old_copy(damaged: Cluster) -> None:
+def test_a_node_that_lost_its_start_counter_is_refused_as_an_old_copy(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
     (cluster.data("n3") / "peers").unlink()

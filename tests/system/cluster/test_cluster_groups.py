@@ -22,7 +22,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
 from keelfs.metaserver.mirror.site_loss import best_cover
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.real.group_commands import create, listed, volumes
+from tests.kit.real.group_commands import create, list_groups, volumes
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.full
@@ -31,27 +31,27 @@ ALL = ["n1", "n2", "n3"]
 
 
 def voters(cluster: Cluster) -> list[list[str]]:
-    return [[m["name"] for m in one["members"] if m["voter"] and m["reachable"]] for one in listed(cluster.address)]
+    return [[m["name"] for m in group["members"] if m["voter"] and m["reachable"]] for group in list_groups(cluster.address)]
 
 
 def leaders(cluster: Cluster) -> list[str]:
-    return [one["leader"] for one in listed(cluster.address)]
+    return [group["leader"] for group in list_groups(cluster.address)]
 
 
-def until(condition: Any, what: str) -> None:
-    wait_for(condition, what, 2 * DEADLINE_S, every_s=1)
+def until(condition: Any, description: str) -> None:
+    wait_for(condition, description, 2 * DEADLINE_S, every_s=1)
 
 
 def store(file: Path, text: str) -> None:
-    with file.open("w") as opened:
-        opened.write(text)
-        opened.flush()
-        os.fsync(opened.fileno())
+    with file.open("w") as stream:
+        stream.write(text)
+        stream.flush()
+        os.fsync(stream.fileno())
 
 
 def add_node(cluster: Cluster, name: str) -> None:
-    place = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
-    cluster.keelfs("cluster", "add", cluster.address, *place, "--certs", cluster.plan.certs)
+    node_options = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
+    cluster.keelfs("cluster", "add", cluster.address, *node_options, "--certs", cluster.plan.certs)
     cluster.nodes[name].start()
     cluster.keelfs("cluster", "promote", name, cluster.address)
 
@@ -70,14 +70,14 @@ def test_the_other_groups_serve_and_start_without_the_first(home: Path) -> None:
         cluster.nodes["n1"].start()  # alone in the first group
         store(mount / "b", "with n1 and n3")
 
-        left = cluster.group_pid("n3", 2)
+        surviving_pid = cluster.group_pid("n3", 2)
         cluster.start_nodes(["n2", "n3"])
         until(lambda: voters(cluster) == [ALL] * 3, "all voters")
-        assert cluster.group_pid("n3", 2) == left
+        assert cluster.group_pid("n3", 2) == surviving_pid
         assert len(json.loads(cluster.keelfs("cluster", "verify", cluster.address, "--json").stdout)) == 3
 
 
-def test_a_rolling_restart_hands_over_and_the_leaders_spread_again(home: Path) -> None:
+def test_a_rolling_restart_transfers_leadership_and_then_rebalances_it(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 3)
         mount = cluster.mount("mnt")
@@ -96,7 +96,7 @@ def test_a_rolling_restart_hands_over_and_the_leaders_spread_again(home: Path) -
             assert [client.of_group(group).members().chosen for group in (1, 3)] == [False, True]
 
 
-def test_a_machine_and_a_lost_directory_of_the_founder_are_replaced(home: Path) -> None:
+def test_all_groups_recover_from_a_lost_node_and_the_founders_lost_group_data(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
         store(cluster.mount("mnt") / "a", "kept")
@@ -105,7 +105,7 @@ def test_a_machine_and_a_lost_directory_of_the_founder_are_replaced(home: Path) 
             os.kill(cluster.group_pid("n3", group) or 0x7FFFFFFF, signal.SIGKILL)
         shutil.rmtree(cluster.data("n3"))
         cluster.keelfs("cluster", "remove", "n3", cluster.address)
-        assert [len(one["members"]) for one in listed(cluster.address)] == [2] * 3
+        assert [len(group["members"]) for group in list_groups(cluster.address)] == [2] * 3
         add_node(cluster, "n3")
         assert voters(cluster) == [ALL] * 3
 
@@ -117,7 +117,7 @@ def test_a_machine_and_a_lost_directory_of_the_founder_are_replaced(home: Path) 
         assert (cluster.mount("again") / "a").read_text() == "kept"
 
 
-def test_a_group_lives_on_learners_and_moves_between_nodes(home: Path) -> None:
+def test_a_group_can_run_on_learner_nodes_and_move_between_them(home: Path) -> None:
     with Cluster(home, 3, groups=2, learners=2) as cluster:
         cluster.start()
         cluster.keelfs("cluster", "group", "add", cluster.address, "--nodes", "n3")
@@ -151,8 +151,8 @@ def test_one_group_is_recovered_on_its_last_node(home: Path) -> None:
         assert volumes(cluster, 2) == ["test"]
 
 
-def test_the_advice_after_a_recovery_spares_groups_that_are_only_on_other_nodes(home: Path) -> None:
-    """The command told the operator to empty the directories, which had the only copy of group 3."""
+def test_the_advice_of_recover_preserves_groups_that_exist_only_on_other_nodes(home: Path) -> None:
+    """Regression: the command told the operator to empty directories that held the only copy of group 3."""
     with Cluster(home, 3, groups=2) as cluster:
         cluster.start("--group", 2)
         cluster.keelfs("cluster", "group", "add", cluster.address, "--nodes", "n3")
@@ -161,8 +161,8 @@ def test_the_advice_after_a_recovery_spares_groups_that_are_only_on_other_nodes(
         cluster.stop()
         recover = ("cluster", "recover", "--data", cluster.data("n1"))
         assert "`groups-started` if it has them; delete groups/2" in keelfs(*recover, check=False).stderr
-        said = keelfs(*recover, "--group", 1, "--yes-i-accept-data-loss").stderr
-        assert "keep `groups` and `groups-started` if it has them. Then add" in said
+        stderr = keelfs(*recover, "--group", 1, "--yes-i-accept-data-loss").stderr
+        assert "keep `groups` and `groups-started` if it has them. Then add" in stderr
 
         cluster.nodes["n1"].start()
         for name in ("n2", "n3"):
@@ -174,7 +174,7 @@ def test_the_advice_after_a_recovery_spares_groups_that_are_only_on_other_nodes(
         assert (volumes(cluster, 2), volumes(cluster, 3)) == (["test"], ["far"])
 
 
-def test_a_drained_group_is_empty_and_add_revives_it(home: Path) -> None:
+def test_draining_empties_a_group_and_group_add_reuses_it(home: Path) -> None:
     with Cluster(home, groups=3) as cluster:
         cluster.start("--group", 2)
         create(cluster, "other", 2)
@@ -183,7 +183,7 @@ def test_a_drained_group_is_empty_and_add_revives_it(home: Path) -> None:
         assert volumes(cluster, 2) == []
         assert sorted(volumes(cluster, 1) + volumes(cluster, 3)) == ["other", "test"]
         cluster.keelfs("cluster", "group", "add", cluster.address)
-        assert [one["draining"] for one in listed(cluster.address)] == [False] * 3
+        assert [group["draining"] for group in list_groups(cluster.address)] == [False] * 3
 
 
 def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
@@ -196,10 +196,8 @@ def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
         assert "clean" in keelfs("fsck", "--data", cluster.data(), "--group", 2).stdout
         shutil.rmtree(cluster.data())
 
-        restore, node = (
-            ("backup", "restore", cluster.store, "--data", cluster.data()),
-            ("--name", "n1", "--listen", cluster.address),
-        )
+        restore = ("backup", "restore", cluster.store, "--data", cluster.data())
+        node = ("--name", "n1", "--listen", cluster.address)
         keelfs(*restore, *node)
         cluster.server.start()
         until(lambda: leaders(cluster) == ["n1"] * 2, "both groups")
@@ -217,7 +215,9 @@ def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
         assert "--name and --listen" in keelfs(*restore, "--group", 1, check=False).stderr
         keelfs(*restore, *node, "--group", 1, "--until", before)
         cluster.server.start()
-        until(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 2], "the catalog with the later volume")
+        until(
+            lambda: [group["volumes"] for group in list_groups(cluster.address)] == [0, 2], "the catalog with the later volume"
+        )
 
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups/2")
@@ -228,17 +228,17 @@ def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
 
 
 def mirror_groups(mirror: Cluster) -> list[dict[str, Any]]:
-    said = keelfs("mirror", "status", mirror.address, "--json", check=False).stdout
-    found: list[dict[str, Any]] = json.loads(said or "{}").get("groups", [])
-    return found
+    stdout = keelfs("mirror", "status", mirror.address, "--json", check=False).stdout
+    groups: list[dict[str, Any]] = json.loads(stdout or "{}").get("groups", [])
+    return groups
 
 
 def follows(mirror: Cluster, count: int) -> bool:
-    found = mirror_groups(mirror)
-    return len(found) == count and all(one["is_mirror"] and 0 < one["source_index"] <= one["index"] for one in found)
+    groups = mirror_groups(mirror)
+    return len(groups) == count and all(group["is_mirror"] and 0 < group["source_index"] <= group["index"] for group in groups)
 
 
-def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> None:
+def test_a_mirror_follows_groups_added_later_and_is_promoted_with_all_of_them(home: Path) -> None:
     with Cluster(home, groups=2) as source:
         source.start("--group", 2)
         with source.mirror("mirror") as mirror:
@@ -254,7 +254,7 @@ def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> 
             mirror.unmount("mnt")
 
             assert json.loads(keelfs("mirror", "promote", mirror.address, "--yes", "--json").stdout)["complete"]
-            assert [bool(one["replaced_by"]) for one in mirror_groups(source)] == [True] * 3
+            assert [bool(group["replaced_by"]) for group in mirror_groups(source)] == [True] * 3
             store(mirror.mount("new", url=mirror.url_of("later")) / "b", "at the new owner")
             keelfs("volume", "move", mirror.url, "--group", 3)
 
@@ -267,11 +267,11 @@ def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> 
 def has_data(source: Cluster, mirror: Cluster) -> bool:
     """Whether the mirror's store has all data of an idle source, in every group."""
     with source.admin() as client:
-        newest = [one.changelog_stat().last for one in client.each_group().values()]
-    return [one["data_index"] for one in mirror_groups(mirror)] == newest
+        newest = [group.changelog_stat().last for group in client.each_group().values()]
+    return [group["data_index"] for group in mirror_groups(mirror)] == newest
 
 
-def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source_and_its_store_are_lost(home: Path) -> None:
+def test_a_mirror_with_its_own_store_keeps_all_groups_files_if_the_source_is_lost(home: Path) -> None:
     files: dict[str, dict[str, bytes]] = {"test": {}, "later": {}, "moved": {}}
 
     def write(cluster: Cluster, name: str, *names: str) -> None:
@@ -293,7 +293,7 @@ def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source
             source.keelfs("format", source.url_of("later"), "--store", source.store, "--group", 2)
             until(lambda: follows(mirror, 2), "the later group")
             write(source, "second", "later")
-            mirror.freeze("n1")  # the first group sees the next file only when its volume has gone
+            mirror.freeze("n1")  # its first group sees the next file only after the volume has moved
             try:
                 write(source, "before the move", "moved")
                 with source.admin() as client:
@@ -306,7 +306,7 @@ def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source
             with source.admin() as client:
                 view = cluster_view.look_at_groups(client.addresses, source.connect)
             assert not judge(view).problems
-            assert all(best_cover(one.mirrors, "moved") for one in view.groups)
+            assert all(best_cover(group.mirrors, "moved") for group in view.groups)
 
             with mirror.admin() as client, closing(MirrorCopier(client, pace=Pace(0))) as copier:
                 copier.once()
@@ -319,16 +319,16 @@ def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source
             source.kill("n1")
             os.kill(source.group_pid("n1", 2) or 0x7FFFFFFF, signal.SIGKILL)
             shutil.rmtree(home / "objects")
-            until(lambda: all(one["trouble"] for one in mirror_groups(mirror)), "the mirror to miss its source")
+            until(lambda: all(group["trouble"] for group in mirror_groups(mirror)), "the mirror to miss its source")
             keelfs("mirror", "promote", mirror.address, "--yes")
             write(mirror, "at the new owner", *files)
             with mirror.admin() as client:
-                assert not any("/objects" in one.settings_json for one in client.volumes())
+                assert not any("/objects" in volume_info.settings_json for volume_info in client.volumes())
 
 
-def test_all_groups_of_a_mirror_get_its_store_and_its_choice(home: Path) -> None:
+def test_a_mirrors_store_and_directory_filter_apply_to_all_its_groups(home: Path) -> None:
     def stores() -> set[str]:
-        return {one["store"].rpartition("/")[2] for one in mirror_groups(mirror)}
+        return {group["store"].rpartition("/")[2] for group in mirror_groups(mirror)}
 
     with Cluster(home, groups=2) as source:
         source.start("--group", 2)
@@ -344,7 +344,7 @@ def test_all_groups_of_a_mirror_get_its_store_and_its_choice(home: Path) -> None
         with source.mirror("mirror", "--store", f"file://{home}/own", "--only", "test/chosen") as mirror:
             mirror.server.start()
             until(lambda: has_data(source, mirror), "the chosen data")
-            assert [one["only"] for one in mirror_groups(mirror)] == [
+            assert [group["only"] for group in mirror_groups(mirror)] == [
                 ["test (a directory in another Raft group)"],
                 ["test/chosen"],
             ]
@@ -356,7 +356,7 @@ def test_all_groups_of_a_mirror_get_its_store_and_its_choice(home: Path) -> None
             assert stores() == {""}
 
 
-def test_an_interrupted_promotion_still_takes_the_groups_off_the_nodes_of_the_source(home: Path) -> None:
+def test_resuming_a_promotion_unpins_the_groups_from_the_sources_nodes(home: Path) -> None:
     with Cluster(home, groups=2) as source:
         source.start("--group", 2)
         source.keelfs("cluster", "group", "set", 2, source.address, "--nodes", "single")
@@ -370,7 +370,7 @@ def test_an_interrupted_promotion_still_takes_the_groups_off_the_nodes_of_the_so
                 assert not client.groups(at_leader=True)[1].nodes
 
 
-def test_further_nodes_of_a_mirror_join_its_groups(home: Path) -> None:
+def test_nodes_added_to_a_mirror_join_all_its_groups(home: Path) -> None:
     with Cluster(home, groups=2) as source:
         source.start("--group", 2)
         (home / "second").mkdir()
@@ -396,18 +396,19 @@ def test_a_mirror_that_lacks_a_group_or_half_of_a_move_is_not_promoted(home: Pat
             corrupt.write_bytes(b"?")
             mirror.server.start()
             for command in (("status",), ("promote", "--yes")):
-                done = keelfs("mirror", *command, mirror.address, check=False)
-                assert done.returncode in (ExitCode.PARTIAL, ExitCode.FAILURE)
-                assert "Raft group 2 is missing or down here" in done.stderr
+                process = keelfs("mirror", *command, mirror.address, check=False)
+                assert process.returncode in (ExitCode.PARTIAL, ExitCode.FAILURE)
+                assert "Raft group 2 is missing or down here" in process.stderr
 
-            with source.admin() as client:  # or the source would keep the volume for it
+            with source.admin() as client:  # otherwise the source would keep the volume for this mirror
                 client.of_group(2).forget_mirror(client.of_group(2).mirrors()[0].cluster)
             keelfs("volume", "move", source.url, "--group", 2, "--force")
-            until(lambda: listed(mirror.address)[1]["volumes"] == 1, "the first half of the move")
+            until(lambda: list_groups(mirror.address)[1]["volumes"] == 1, "the first half of the move")
             source.stop()
             corrupt.write_bytes(identity)
             until(
-                lambda: [bool(one["is_mirror"] and one["trouble"]) for one in mirror_groups(mirror)] == [True] * 2, "no source"
+                lambda: [bool(group["is_mirror"] and group["trouble"]) for group in mirror_groups(mirror)] == [True] * 2,
+                "no source",
             )
             assert "only a part of a volume's move" in keelfs("mirror", "promote", mirror.address, "--yes", check=False).stderr
-            assert all(one["is_mirror"] for one in mirror_groups(mirror))
+            assert all(group["is_mirror"] for group in mirror_groups(mirror))

@@ -15,12 +15,12 @@ from tests.kit.real.lock_stage import Actor
 def test_locks_and_waits_survive_the_loss_of_leaders(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
-        ways = [cluster.mount("one"), cluster.mount("two")]
-        (ways[0] / "f").write_bytes(b"0")
+        mounts = [cluster.mount("one"), cluster.mount("two")]
+        (mounts[0] / "f").write_bytes(b"0")
         actors = [Actor() for _ in range(3)]
         try:
             for number, actor in enumerate(actors):
-                assert actor.do("open", "f", str(ways[number % 2] / "f"), os.O_RDWR) == "ok"
+                assert actor.do("open", "f", str(mounts[number % 2] / "f"), os.O_RDWR) == "ok"
             holder, first, second = actors
             assert holder.do("set", "f", "w", 0, 0) == "ok"
             assert first.start_waiting("set", "f", "w", 0, 0, "w") == "waits"

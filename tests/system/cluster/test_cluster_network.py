@@ -1,8 +1,9 @@
-"""Networks that fail under a real cluster, each node in a network of its own (network_lab.py): partitions in all directions, a
-link that comes and goes, lost packets. Programs on the mount see no error; no node answers with what is not true any more; a
-node that comes back deposes nobody.
+"""Network faults under a real cluster, with each node in its own network namespace (network_lab.py).
 
-A seed repeats the faults of a run, though not their moments.
+The faults are one-way and two-way partitions, a flapping link and packet loss. Programs on the mount see no error, no node
+serves stale reads, and a returning node does not depose the leader.
+
+A seed reproduces the faults of a run, but not their timing.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ pytestmark = pytest.mark.full
 @pytest.fixture(scope="module")
 def network(module_home: Path) -> Iterator[NetworkCluster]:
     """Three nodes and a mount, shared by the tests of this module."""
-    with made(module_home, 3) as cluster:
+    with lab_cluster(module_home, 3) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def net(network: NetworkCluster) -> Iterator[NetworkCluster]:
-    """The same, with nothing broken; afterwards all nodes have the same state."""
+    """The shared cluster with all faults removed. The teardown checks that all nodes have the same state."""
     network.mend()
     yield network
     network.mend()
@@ -48,7 +49,7 @@ def net(network: NetworkCluster) -> Iterator[NetworkCluster]:
 
 
 @contextmanager
-def made(home: Path, count: int) -> Iterator[NetworkCluster]:
+def lab_cluster(home: Path, count: int) -> Iterator[NetworkCluster]:
     """A running cluster in a lab of its own, mounted at home/mnt."""
     require("network")
     names = [f"n{number}" for number in range(1, count + 1)]
@@ -72,14 +73,14 @@ def term(cluster: NetworkCluster) -> int:
     return view.term
 
 
-def another_leads(cluster: NetworkCluster, old: str) -> str:
-    """Wait for it; its name."""
+def wait_for_new_leader(cluster: NetworkCluster, old: str) -> str:
+    """Wait until a node other than `old` leads, and return its name."""
 
-    def look_again() -> bool:
+    def has_new_leader() -> bool:
         view = cluster.view()
         return view is not None and view.leader not in ("", old)
 
-    wait_for(look_again, f"another leader than {old}")
+    wait_for(has_new_leader, f"another leader than {old}")
     return cluster.leader()
 
 
@@ -88,8 +89,8 @@ def role(cluster: NetworkCluster, name: str) -> str:
         return node.status().role
 
 
-def comes_back(cluster: NetworkCluster, name: str) -> None:
-    """A node that was away has everything, and has deposed nobody."""
+def heal_without_election(cluster: NetworkCluster, name: str) -> None:
+    """Heal the network, and assert that the returning node catches up without deposing the leader."""
     leader, before = cluster.leader(), term(cluster)
     cluster.lab.heal()
     cluster.healthy()
@@ -97,7 +98,7 @@ def comes_back(cluster: NetworkCluster, name: str) -> None:
     assert (cluster.leader(), term(cluster)) == (leader, before), f"{name} came back and deposed {leader}"
 
 
-def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: NetworkCluster) -> None:
+def test_an_isolated_leader_is_replaced_and_serves_no_stale_read(net: NetworkCluster) -> None:
     old = net.leader()
     window = net.window(net.place(old).listen)
     with (
@@ -107,12 +108,12 @@ def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: Network
         reader.more(20)
         began = time.monotonic()
         net.lab.cut(old, others(net, old))
-        another_leads(net, old)
+        wait_for_new_leader(net, old)
         writer.more(50)
         wait_for(lambda: role(net, old) == "follower", "the old leader to step down")
-        wait_for(lambda: any(at > began for at, _ in reader.refusals), "the old leader to refuse")
+        wait_for(lambda: any(refused_at > began for refused_at, _ in reader.refusals), "the old leader to refuse")
         writer.more(50)
-        comes_back(net, old)
+        heal_without_election(net, old)
         writer.more(50)
     print("refusals of the old leader:", sorted({reason for _, reason in reader.refusals}))
 
@@ -124,25 +125,25 @@ def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkC
         writer.more(20)
         for other in others(net, old):
             net.lab.sever(*((other, old) if deaf else (old, other)))
-        another_leads(net, old)
+        wait_for_new_leader(net, old)
         writer.more(100)
-        comes_back(net, old)
+        heal_without_election(net, old)
 
 
-def test_a_follower_that_misses_only_the_leader_causes_no_election(net: NetworkCluster) -> None:
+def test_a_follower_cut_off_only_from_the_leader_causes_no_election(net: NetworkCluster) -> None:
     leader = net.leader()
-    away = others(net, leader)[0]
+    follower = others(net, leader)[0]
     before = term(net)
     with SteadyWriter(mountpoint(net) / "pairwise") as writer:
         writer.more(20)
         began = time.monotonic()
-        net.lab.cut(leader, [away])
-        wait_for(lambda: knows_no_leader(net, away), f"{away} to miss its leader")
-        # It asks for votes at every timeout now; for several of them nothing may come of it.
+        net.lab.cut(leader, [follower])
+        wait_for(lambda: knows_no_leader(net, follower), f"{follower} to miss its leader")
+        # The follower now asks for votes at every election timeout. Let several pass, none of which may start a new term.
         while time.monotonic() < began + 8:
             writer.more(20)
-        assert barrier_at(net, away) in ("not-leader", "no-quorum")
-        comes_back(net, away)
+        assert barrier_at(net, follower) in ("not-leader", "no-quorum")
+        heal_without_election(net, follower)
     assert term(net) == before
 
 
@@ -152,7 +153,7 @@ def knows_no_leader(cluster: NetworkCluster, name: str) -> bool:
 
 
 def barrier_at(cluster: NetworkCluster, name: str) -> str:
-    """Ask this node, and nobody else, for something that only a current state can tell. Return why it refuses."""
+    """Send a linearizable read to this node only, which must refuse it. Return the reason."""
     credentials = grpc.ssl_channel_credentials(*cluster.plan.client_tls.read())
     with grpc.secure_channel(cluster.window(cluster.place(name).admin), credentials) as channel:
         with pytest.raises(grpc.RpcError) as caught:
@@ -162,17 +163,17 @@ def barrier_at(cluster: NetworkCluster, name: str) -> str:
 
 
 def test_an_isolated_node_answers_no_read(net: NetworkCluster) -> None:
-    away = others(net, net.leader())[0]
-    net.lab.cut(away, others(net, away))
-    at_once = barrier_at(net, away)  # it believes still that there is a leader
-    wait_for(lambda: knows_no_leader(net, away), f"{away} to miss its leader")
-    later = barrier_at(net, away)
+    follower = others(net, net.leader())[0]
+    net.lab.cut(follower, others(net, follower))
+    at_once = barrier_at(net, follower)  # the node still believes that it has a leader
+    wait_for(lambda: knows_no_leader(net, follower), f"{follower} to miss its leader")
+    later = barrier_at(net, follower)
     for reason in (at_once, later):
         assert reason in ("not-leader", "no-quorum", "unavailable")
-    comes_back(net, away)
+    heal_without_election(net, follower)
 
 
-def test_a_client_that_misses_only_the_leader_goes_on_with_its_locks(net: NetworkCluster) -> None:
+def test_a_client_cut_off_only_from_the_leader_keeps_working_and_keeps_its_locks(net: NetworkCluster) -> None:
     other = net.mount("other")
     with SteadyWriter(mountpoint(net) / "client") as writer, open(mountpoint(net) / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -189,12 +190,12 @@ def test_a_client_that_misses_only_the_leader_goes_on_with_its_locks(net: Networ
 
 
 def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float) -> None:
-    """Cut one node off, in one direction or both, again and again. How long is what is tested."""
+    """For `seconds`, repeatedly cut a random node off for a random time, in one or both directions."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         name = rng.choice([cluster.leader(), *cluster.nodes])
-        away = others(cluster, name)
-        for other in away if rng.random() < 0.7 else away[:1]:
+        peers = others(cluster, name)
+        for other in peers if rng.random() < 0.7 else peers[:1]:
             links = rng.choice(([(name, other), (other, name)], [(name, other)], [(other, name)]))
             for link in links:
                 cluster.lab.sever(*link)
@@ -205,7 +206,7 @@ def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float
 
 
 def under_load(cluster: NetworkCluster, seed: str, faults: Callable[[Load], None]) -> None:
-    """What was acknowledged while the network failed is there, as it was written, and nothing else."""
+    """Run a workload during `faults`, and verify that the files contain exactly the acknowledged changes."""
     load = Load(mountpoint(cluster), cluster.home, seed)
     try:
         load.wait_for_calls(20)
@@ -222,13 +223,13 @@ def under_load(cluster: NetworkCluster, seed: str, faults: Callable[[Load], None
 
 
 @pytest.mark.budget(full_s=30)
-def test_a_flapping_link_loses_nothing(net: NetworkCluster, budget: Budget) -> None:
+def test_a_flapping_link_loses_no_acknowledged_change(net: NetworkCluster, budget: Budget) -> None:
     under_load(net, f"flap/{budget.seed}", lambda load: flap(net, load, random.Random(budget.seed), budget.seconds))
 
 
 @pytest.mark.rotating(3)
 @pytest.mark.parametrize("share", [0.05, 0.1, 0.2])
-def test_lost_packets_lose_nothing(net: NetworkCluster, budget: Budget, share: float) -> None:
+def test_packet_loss_loses_no_acknowledged_change(net: NetworkCluster, budget: Budget, share: float) -> None:
     def lose(load: Load) -> None:
         net.lab.lose(share)
         let_pass(budget.seconds, "the fault lasts")
@@ -238,15 +239,15 @@ def test_lost_packets_lose_nothing(net: NetworkCluster, budget: Budget, share: f
 
 
 @pytest.mark.timeout(900)
-def test_five_nodes_in_a_ring_go_on_without_endless_elections(home: Path) -> None:
-    """Each hears its two neighbours only: with the leader that is a majority, and the other two cannot have one."""
-    with made(home, 5) as cluster, SteadyWriter(mountpoint(cluster) / "ring") as writer:
+def test_five_nodes_in_a_ring_make_progress_without_endless_elections(home: Path) -> None:
+    """Each node reaches only its two neighbors. The leader and its neighbors are a majority, so the other two cannot win."""
+    with lab_cluster(home, 5) as cluster, SteadyWriter(mountpoint(cluster) / "ring") as writer:
         cluster.healthy()
         names = list(cluster.nodes)
         before = term(cluster)
         for number, name in enumerate(names):
-            neighbours = (names[number - 1], names[(number + 1) % len(names)])
-            cluster.lab.cut(name, [other for other in others(cluster, name) if other not in neighbours])
+            neighbors = (names[number - 1], names[(number + 1) % len(names)])
+            cluster.lab.cut(name, [other for other in others(cluster, name) if other not in neighbors])
         began = time.monotonic()
         while time.monotonic() < began + 30:
             writer.more(50)

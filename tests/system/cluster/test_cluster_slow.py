@@ -17,8 +17,8 @@ from tests.system.cluster.steady_writer import SteadyWriter
 
 
 @pytest.mark.full
-def test_a_leader_that_stands_still_is_left(home: Path) -> None:
-    """SIGSTOP: its connections stay open, and nothing says that it is gone. No error reaches the program."""
+def test_a_frozen_leader_is_replaced_without_client_errors(home: Path) -> None:
+    """After SIGSTOP the leader's connections stay open, so only timeouts reveal the failure."""
     with Cluster(home, 3) as cluster:
         cluster.start()
         with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:
@@ -33,15 +33,15 @@ def test_a_leader_that_stands_still_is_left(home: Path) -> None:
 
 
 @pytest.mark.parametrize("dead", [False, True], ids=["frozen", "dead"])
-def test_changes_go_on_under_the_same_leader_while_a_follower_is_lost(home: Path, dead: bool) -> None:
+def test_writes_continue_under_the_same_leader_while_a_follower_is_down(home: Path, dead: bool) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         leader = cluster.leader()
         follower = next(name for name in cluster.nodes if name != leader)
         with Worker(cluster) as worker:
-            worker.goes_on()
+            worker.wait_for_progress()
             (cluster.kill if dead else cluster.freeze)(follower)
-            worker.goes_on(100)
+            worker.wait_for_progress(100)
             if dead:
                 cluster.nodes[follower].start()
             else:
@@ -50,7 +50,7 @@ def test_changes_go_on_under_the_same_leader_while_a_follower_is_lost(home: Path
 
 
 async def fill(cluster: Cluster, entries: int) -> None:
-    """So many entries, one change each."""
+    """Append `entries` entries to the log, with one change each."""
     client = await connect(cluster.url)
     for number in range(entries):
         await client.change(mkdir(client.root, b"fill.%d" % number))
@@ -59,16 +59,16 @@ async def fill(cluster: Cluster, entries: int) -> None:
 
 @pytest.mark.full
 def test_a_follower_catches_up_under_load(home: Path) -> None:
-    """It has missed many segments of the log. In test_cluster_damage.py, a follower needs a state image instead."""
+    """The follower has missed many segments of the log. In test_cluster_damage.py, a follower needs a state image instead."""
     with Cluster(home, 3, ("--log-segment", 256 << 10, "--log-retain", 1 << 30)) as cluster:
         cluster.start()
         follower = next(name for name in cluster.nodes if name != cluster.leader())
         with Worker(cluster) as worker:
-            worker.goes_on()
+            worker.wait_for_progress()
             cluster.kill(follower)
             run(fill(cluster, 750))
             run(add_bulk(cluster, b"bulk", 100, os.urandom(60 << 10)))
             goal = index_of(cluster, cluster.leader())
             cluster.nodes[follower].start()
             wait_for(lambda: index_of(cluster, follower) >= goal, "the follower to catch up", 600)
-            worker.goes_on()
+            worker.wait_for_progress()

@@ -20,7 +20,7 @@ def inodes(cluster: Cluster) -> int:
 
 
 @pytest.mark.full
-def test_the_next_leader_goes_on_removing_a_tree(home: Path) -> None:
+def test_a_new_leader_finishes_the_removal_of_a_tree(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         asyncio.run(make_files(cluster.url, PER_DIRECTORY))
@@ -31,9 +31,9 @@ def test_the_next_leader_goes_on_removing_a_tree(home: Path) -> None:
             removed = node.remove_tree(VolumeUrl.parse(cluster.url).volume, b"d0", skip_trash=True)
         cluster.kill(leader)
         assert (removed.files, removed.directories, removed.kept) == (PER_DIRECTORY, 1, False)
-        heir = cluster.leader()
+        new_leader = cluster.leader()
         cluster.nodes[leader].start()
         cluster.healthy()
         wait_for(lambda: inodes(cluster) <= before - PER_DIRECTORY - 1, "the tree to be gone")
-        assert "removed trees and expired trash were deleted" in cluster.log(heir), "nothing was left to do"
+        assert "removed trees and expired trash were deleted" in cluster.log(new_leader), "nothing was left to do"
         cluster.same_state()

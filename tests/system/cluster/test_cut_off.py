@@ -1,8 +1,8 @@
-"""Client and server that lose each other without anybody crashing: a cut line, a frozen client, a frozen server.
+"""Client and server lose contact without a crash: a cut connection, a frozen client, or a frozen server.
 
-The time-to-live of a session is 4 s here. Whoever is away for less loses nothing. A client that was away for longer has lost
-what was not stored, says so once, and goes on; nothing that it sends late can land. A server that was away itself must not
-blame its clients.
+Sessions have a time to live of 4 s here, and a shorter outage loses nothing. After a longer one, a client reports any lost
+writes once and continues, and its late writes cannot overwrite newer data. A server that was frozen itself must not expire its
+clients' sessions.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def noise(size: int, seed: int = 0) -> bytes:
 
 @contextmanager
 def short_sessions(home: Path) -> Iterator[Cluster]:
-    """A volume whose sessions end soon; mounted as 'mnt'. `delete_delay` is long, so that objects stay to be looked at."""
+    """Yield a server whose sessions expire after TTL_S, with its volume mounted as 'mnt'."""
     with Cluster(home, options=("--session-ttl", f"{TTL_S:g}s")) as cluster:
         cluster.start_mounted()
         yield cluster
@@ -45,7 +45,7 @@ def short_sessions(home: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def through_a_proxy(cluster: Cluster) -> Iterator[tuple[Path, Proxy]]:
-    """One more mount, 'far', over a line that can be cut."""
+    """Yield a second mount, 'far', and the TCP proxy that can cut its connection."""
     port = int(cluster.address.rpartition(":")[2])
     with Proxy(port) as proxy:
         reach_through(proxy.port)
@@ -54,14 +54,17 @@ def through_a_proxy(cluster: Cluster) -> Iterator[tuple[Path, Proxy]]:
 
 
 def sessions(cluster: Cluster) -> list[int]:
-    """The sessions that are open. Asked without a new process: one begins by closing what it has inherited, and the close of a
-    file with unstored writes waits for the very server that is cut off."""
+    """Return the IDs of the open sessions.
+
+    This must not start a subprocess. It would close its inherited descriptors, and closing a file with unstored writes waits
+    for the unreachable server.
+    """
     with admin(admin_address(parse_address(cluster.address))) as client:
         return [session.session for session in client.status().sessions]
 
 
 def errno_of(call: Callable[[], object]) -> int:
-    """0 when it succeeds."""
+    """Return the errno with which `call` fails, or 0 if it succeeds."""
     try:
         call()
     except OSError as error:
@@ -70,24 +73,24 @@ def errno_of(call: Callable[[], object]) -> int:
 
 
 def freeze(process: Process, seconds: float) -> None:
-    """Stop it for a while. The time is what is tested: nothing else tells that it has passed."""
+    """Suspend the process for `seconds`. The duration is what is being tested, so there is no condition to wait for."""
     os.kill(process.pid, signal.SIGSTOP)
     let_pass(seconds, "the fault lasts")
     os.kill(process.pid, signal.SIGCONT)
 
 
-def test_a_short_cut_is_not_noticed(home: Path) -> None:
+def test_a_disconnection_shorter_than_the_session_ttl_causes_no_error(home: Path) -> None:
     with short_sessions(home) as cluster, through_a_proxy(cluster) as (far, proxy):
-        done: list[str] = []
+        completed: list[str] = []
 
-        def then(what: str, call: Callable[[], object]) -> None:
+        def run_and_record(name: str, call: Callable[[], object]) -> None:
             call()
-            done.append(what)
+            completed.append(name)
 
         with open(far / "f", "wb", buffering=0) as file:
             file.write(noise(100_000, 1))
             (far / "gone").write_bytes(b"unlinked while it is open")
-            with open(far / "gone", "rb") as gone:
+            with open(far / "gone", "rb") as unlinked_file:
                 (far / "gone").unlink()
                 (cluster.mountpoint / "d0").mkdir()  # during the cut, it would wait for a lease
                 proxy.off()
@@ -96,21 +99,21 @@ def test_a_short_cut_is_not_noticed(home: Path) -> None:
                     "mkdir": lambda: os.mkdir(far / "d"),
                     "rename": lambda: os.rename(far / "d0", far / "d1"),
                 }
-                threads = [threading.Thread(target=then, args=call) for call in calls.items()]
+                threads = [threading.Thread(target=run_and_record, args=call) for call in calls.items()]
                 for thread in threads:
                     thread.start()
                 threads[0].join(TTL_S / 3)
-                assert not done
+                assert not completed
                 proxy.on()
                 for thread in threads:
                     thread.join(60)
-                assert sorted(done) == ["fsync", "mkdir", "rename"]
-                assert gone.read() == b"unlinked while it is open"
+                assert sorted(completed) == ["fsync", "mkdir", "rename"]
+                assert unlinked_file.read() == b"unlinked while it is open"
         assert (cluster.mountpoint / "f").read_bytes() == noise(100_000, 1)
         assert sorted(os.listdir(cluster.mountpoint)) == ["d", "d1", "f"]
 
 
-def test_after_a_long_cut_the_session_is_over_and_a_new_one_begins(home: Path) -> None:
+def test_a_long_disconnection_expires_the_session_and_sets_conflicting_writes_aside(home: Path) -> None:
     with short_sessions(home) as cluster, through_a_proxy(cluster) as (far, proxy):
         (far / "kept").write_bytes(b"kept")
         fd = os.open(far / "f", os.O_CREAT | os.O_WRONLY)
@@ -119,22 +122,22 @@ def test_after_a_long_cut_the_session_is_over_and_a_new_one_begins(home: Path) -
         os.write(fd, b" and set aside")
         proxy.off()
         wait_for(lambda: len(sessions(cluster)) == 1, "the session to end")
-        # Somebody else may use the name now; what the old session sends late must not land there.
+        # Another client may use the file now. Late writes of the expired session must not overwrite its data.
         (cluster.mountpoint / "f").write_bytes(b"somebody else's")
         proxy.on()
         assert errno_of(lambda: os.fsync(fd)) == errno.EIO, "writes were lost and nobody was told"
         assert errno_of(lambda: os.close(fd)) in (0, errno.EIO)
         assert (cluster.mountpoint / "f").read_bytes() == b"somebody else's"
-        # And it goes on.
+        # The mount keeps working.
         assert (far / "kept").read_bytes() == b"kept"
         assert (far / "f").read_bytes() == b"somebody else's"
-        wait_for(lambda: [one.read_bytes()[-9:] for one in far.glob("f.set-aside-*")] == [b"set aside"], "the copy")
+        wait_for(lambda: [path.read_bytes()[-9:] for path in far.glob("f.set-aside-*")] == [b"set aside"], "the copy")
         (far / "new").write_bytes(noise(300_000, 2))
         wait_for((cluster.mountpoint / "new").exists, "the new file")
         assert (cluster.mountpoint / "new").read_bytes() == noise(300_000, 2)
 
 
-def test_a_frozen_client_comes_back_and_cannot_do_late_harm(home: Path) -> None:
+def test_a_client_frozen_past_its_ttl_stores_its_writes_and_reads_no_wrong_data(home: Path) -> None:
     with short_sessions(home) as cluster:
         frozen = cluster.mount("frozen")
         fd = os.open(frozen / "f", os.O_CREAT | os.O_RDWR)
@@ -148,9 +151,9 @@ def test_a_frozen_client_comes_back_and_cannot_do_late_harm(home: Path) -> None:
         freeze(cluster.mounts["frozen"], 2 * TTL_S)
         os.fsync(fd)
         os.close(fd)
-        got: list[bytes] = []
-        failed = errno_of(lambda: got.append(os.pread(unnamed, 100, 0)))
-        assert failed in (errno.EIO, errno.ESTALE, errno.ENOENT) or got == [noise(3_000_000)[:100]]
+        reads: list[bytes] = []
+        read_errno = errno_of(lambda: reads.append(os.pread(unnamed, 100, 0)))
+        assert read_errno in (errno.EIO, errno.ESTALE, errno.ENOENT) or reads == [noise(3_000_000)[:100]]
         os.close(unnamed)
         assert (frozen / "f").read_bytes() == b"durable and late"
         (frozen / "f").write_bytes(b"again")
@@ -158,22 +161,23 @@ def test_a_frozen_client_comes_back_and_cannot_do_late_harm(home: Path) -> None:
         wait_for(lambda: cluster.status()["orphans"] == 0, "what only the dead session held to go")
 
 
-def test_a_client_whose_session_ended_works_on_without_an_error(home: Path) -> None:
-    """Only what was lost fails: locks. A call that began while the client stood still does not; and
-    what its kernel was to keep for long is asked for again."""
+def test_a_client_whose_session_expired_continues_without_errors(home: Path) -> None:
+    """Only locks are lost. Calls that began during the freeze complete normally, and long-lived kernel caches are
+    invalidated.
+    """
     with short_sessions(home) as cluster:
-        kept = cluster.mount("kept", "--attr-cache", "600s", "--entry-cache", "600s")
+        caching_mount = cluster.mount("kept", "--attr-cache", "600s", "--entry-cache", "600s")
         here = cluster.mountpoint
         (here / "old").write_bytes(b"read")
-        wait_for((kept / "old").exists, "the new name")
-        with open(kept / "old", "rb", buffering=0) as reader:
+        wait_for((caching_mount / "old").exists, "the new name")
+        with open(caching_mount / "old", "rb", buffering=0) as reader:
             assert reader.read(2) == b"re"
-            mode = (kept / "old").stat().st_mode
+            mode = (caching_mount / "old").stat().st_mode
             calls = [
-                threading.Thread(target=lambda: made.append(errno_of(lambda: (kept / "made").mkdir()))),
-                threading.Thread(target=lambda: made.append(errno_of(lambda: (kept / "not yet known").lstat()))),
+                threading.Thread(target=lambda: errnos.append(errno_of(lambda: (caching_mount / "made").mkdir()))),
+                threading.Thread(target=lambda: errnos.append(errno_of(lambda: (caching_mount / "not yet known").lstat()))),
             ]
-            made: list[int] = []
+            errnos: list[int] = []
             before = sessions(cluster)
             os.kill(cluster.mounts["kept"].pid, signal.SIGSTOP)
             try:
@@ -186,14 +190,14 @@ def test_a_client_whose_session_ended_works_on_without_an_error(home: Path) -> N
                 os.kill(cluster.mounts["kept"].pid, signal.SIGCONT)
             for call in calls:
                 call.join(60)
-            assert sorted(made) == [0, errno.ENOENT]
+            assert sorted(errnos) == [0, errno.ENOENT]
             assert reader.read(10) == b"ad"
-        wait_for(lambda: (kept / "new").exists() and not (kept / "old").exists(), "the new name")
-        assert (kept / "new").stat().st_mode != mode
+        wait_for(lambda: (caching_mount / "new").exists() and not (caching_mount / "old").exists(), "the new name")
+        assert (caching_mount / "new").stat().st_mode != mode
         assert (here / "made").is_dir()
 
 
-def test_a_server_that_was_frozen_does_not_blame_its_clients(home: Path) -> None:
+def test_a_server_that_was_frozen_does_not_expire_sessions(home: Path) -> None:
     with short_sessions(home) as cluster:
         with open(cluster.mountpoint / "f", "wb", buffering=0) as file:
             file.write(noise(100_000))
@@ -204,8 +208,8 @@ def test_a_server_that_was_frozen_does_not_blame_its_clients(home: Path) -> None
         assert (cluster.mountpoint / "f").read_bytes() == noise(100_000)
 
 
-def test_a_mount_that_hears_nothing_and_one_that_was_frozen_show_no_old_state(home: Path) -> None:
-    """Both used to answer from their caches for longer than the leader waited."""
+def test_mounts_that_miss_invalidations_serve_no_stale_data(home: Path) -> None:
+    """Regression: a mount that received nothing and a frozen mount both used their caches for longer than the leader waited."""
     with Cluster(home) as cluster, ThreadPoolExecutor(3) as programs:
         here, frozen = cluster.start_mounted(), cluster.mount("frozen")
         (here / "f").write_bytes(b"old")
@@ -215,12 +219,12 @@ def test_a_mount_that_hears_nothing_and_one_that_was_frozen_show_no_old_state(ho
             os.kill(cluster.mounts["frozen"].pid, signal.SIGSTOP)
             try:
                 (here / "f").write_bytes(b"newer")
-                looks = [programs.submit(os.path.getsize, mount / "f") for mount in (deaf, frozen)]
-                looks.append(programs.submit(os.pread, reader.fileno(), 3, 0))
-                wait_for(lambda: all(look.running() or look.done() for look in looks), "the programs to start")
+                reads = [programs.submit(os.path.getsize, mount / "f") for mount in (deaf, frozen)]
+                reads.append(programs.submit(os.pread, reader.fileno(), 3, 0))
+                wait_for(lambda: all(read.running() or read.done() for read in reads), "the programs to start")
             finally:
                 os.kill(cluster.mounts["frozen"].pid, signal.SIGCONT)
                 proxy.off()
                 proxy.muted = False
                 proxy.on()
-            assert [look.result() for look in looks] == [5, 5, b"new"]
+            assert [read.result() for read in reads] == [5, 5, b"new"]

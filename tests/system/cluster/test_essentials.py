@@ -50,7 +50,7 @@ def test_the_acl_and_the_quota_are_enforced(cluster: Cluster) -> None:
     require_acl_and_quota(cluster.mountpoint, "second")
 
 
-def test_they_are_enforced_after_a_failover(cluster: Cluster) -> None:
+def test_acls_and_quotas_are_enforced_after_a_failover(cluster: Cluster) -> None:
     cluster.kill(old_leader := cluster.leader())
     try:
         require_acl_and_quota(cluster.mountpoint, "after the failover")
@@ -59,7 +59,7 @@ def test_they_are_enforced_after_a_failover(cluster: Cluster) -> None:
     cluster.same_state()
 
 
-def test_they_are_enforced_at_a_mirror(cluster: Cluster) -> None:
+def test_acls_and_quotas_are_enforced_at_a_mirror(cluster: Cluster) -> None:
     with cluster.mirror("mirror", "--certs", cluster.plan.certs) as mirror:
         mirror.env = cluster.env
         mirror.server.start()
@@ -70,7 +70,7 @@ def test_they_are_enforced_at_a_mirror(cluster: Cluster) -> None:
     assert (cluster.mountpoint / "team/from the mirror").read_text() == TEXT
 
 
-def test_they_are_enforced_after_all_nodes_are_lost_and_one_is_restored(cluster: Cluster) -> None:
+def test_acls_and_quotas_are_enforced_after_a_restore_from_backups(cluster: Cluster) -> None:
     """Keep this test last, because it leaves only one node."""
     team = cluster.mountpoint / "team"
     files = {file.name: file.read_text() for file in team.iterdir()}

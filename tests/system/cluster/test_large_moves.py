@@ -27,7 +27,7 @@ FILES_EACH = 5000
 
 @contextmanager
 def filled(home: Path, files: int) -> Iterator[Cluster]:
-    """Two groups, with the volume in the first."""
+    """Yield a server with two Raft groups, and a volume with `files` files in the first."""
     with Cluster(home, groups=2, options=("--session-ttl", "60s")) as cluster:
         cluster.start("--group", 1)
         assert cluster.server.stop() == 0
@@ -50,12 +50,12 @@ def require_clean(cluster: Cluster) -> None:
     assert json.loads(cluster.keelfs("fsck", f"keel://{cluster.address}", "--json").stdout)["clean"]
 
 
-@pytest.mark.parametrize("left_mib", [68, 260], ids=["at the start", "during the copy"])
-def test_a_move_leaves_space_for_the_other_volumes_of_its_target(home: Path, left_mib: int) -> None:
+@pytest.mark.parametrize("free_mib", [68, 260], ids=["at the start", "during the copy"])
+def test_a_move_leaves_space_for_the_other_volumes_of_its_target(home: Path, free_mib: int) -> None:
     with on_two_disks(home) as (cluster, _, target):
         create(cluster, "other", 2)
         moved, other = cluster.mount("moved"), cluster.mount("other", url=cluster.url_of("other"))
-        fill(target, leave=left_mib * MIB)
+        fill(target, leave=free_mib * MIB)
         with repeating(lambda: (write_and_sync(other / "file", b"more"), let_pass(0.1, "the probe must not be the load"))):
             failed = cluster.keelfs("volume", "move", cluster.url, "--group", 2, check=False)
         assert failed.returncode
@@ -69,11 +69,11 @@ def test_a_move_leaves_space_for_the_other_volumes_of_its_target(home: Path, lef
         require_clean(cluster)
 
 
-@pytest.mark.parametrize("left_mib", [40, 0])
-def test_a_volume_moves_off_a_full_disk(home: Path, left_mib: int) -> None:
+@pytest.mark.parametrize("free_mib", [40, 0])
+def test_a_volume_moves_off_a_full_disk(home: Path, free_mib: int) -> None:
     with on_two_disks(home) as (cluster, source, _):
         top = cluster.mount("mnt")
-        fill(source, leave=left_mib * MIB)
+        fill(source, leave=free_mib * MIB)
         wait_for(lambda: cluster.status()["read_only"], "the server to notice that space is short")
         assert refused((top / "new").touch) == errno.ENOSPC
         move(cluster, 2)
@@ -87,22 +87,22 @@ def test_a_volume_moves_off_a_full_disk(home: Path, left_mib: int) -> None:
 def test_a_large_volume_moves_under_writes(home: Path) -> None:
     files = 2 * FILES_EACH
     with filled(home, files) as cluster:
-        one, other = cluster.mount("one"), cluster.mount("other")
-        turns, echo = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN)), Echo(one, other)
+        first_mount, second_mount = cluster.mount("one"), cluster.mount("other")
+        lock_operations, echo = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN)), Echo(first_mount, second_mount)
 
         def probe() -> None:
-            fcntl.flock(probed, next(turns))  # one request, which the servers have to log
+            fcntl.flock(probed, next(lock_operations))  # one request, which the servers have to log
             let_pass(0.01, "the probe must not be the load")
 
         def write() -> None:
             echo()
-            (one / f"d{echo.count % (files // FILES_EACH):07}" / f"new{echo.count}").write_text(str(echo.count))
+            (first_mount / f"d{echo.count % (files // FILES_EACH):07}" / f"new{echo.count}").write_text(str(echo.count))
             let_pass(0.05, "the same")
 
-        with (other / "d0000000/f0000001").open("r+b") as probed, repeating(probe, write):
+        with (second_mount / "d0000000/f0000001").open("r+b") as probed, repeating(probe, write):
             move(cluster, 2)
         for count in range(1, echo.count + 1):
-            assert (other / f"d{count % (files // FILES_EACH):07}" / f"new{count}").read_text() == str(count)
-        found = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
-        assert (found["clean"], found["inodes"] > files + echo.count) == (True, True), found
+            assert (second_mount / f"d{count % (files // FILES_EACH):07}" / f"new{count}").read_text() == str(count)
+        report = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
+        assert (report["clean"], report["inodes"] > files + echo.count) == (True, True), report
         require_clean(cluster)

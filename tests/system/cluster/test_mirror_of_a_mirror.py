@@ -1,5 +1,7 @@
-"""A mirror that follows through another one and copies one directory, as real processes: what its mount writes is everywhere;
-then the source and its store go."""
+"""A mirror of a mirror, which copies the data of one directory, with real processes.
+
+Writes through its mount reach all sites, and the directory survives the loss of the source and its store.
+"""
 
 from __future__ import annotations
 
@@ -16,36 +18,39 @@ from tests.kit.waiting import wait_for
 
 
 def status(mirror: Cluster) -> dict[str, object]:
-    found: dict[str, object] = json.loads(keelfs("mirror", "status", mirror.address, "--json").stdout)
-    return found
+    document: dict[str, object] = json.loads(keelfs("mirror", "status", mirror.address, "--json").stdout)
+    return document
 
 
 @pytest.mark.full
-def test_a_third_site_with_the_data_of_one_directory(home: Path) -> None:
-    chance = random.Random(5)
+def test_a_chained_mirror_keeps_its_copied_directory_when_the_source_is_lost(home: Path) -> None:
+    rng = random.Random(5)
     with Cluster(home) as cluster, ExitStack() as stack:
         cluster.start("--block-size", "1MiB")
         home = cluster.mount("mnt")
         for name in ("kept", "rest"):
             (home / name).mkdir()
             for number in range(3):
-                (home / name / f"{name}{number}").write_bytes(chance.randbytes(1_200_000))
+                (home / name / f"{name}{number}").write_bytes(rng.randbytes(1_200_000))
         middle = stack.enter_context(cluster.mirror("middle"))
         middle.server.start()
-        own = ("--store", f"file://{cluster.home}/own", "--only", f"{VOLUME}/kept")
-        last = stack.enter_context(middle.mirror("last", *own))
+        store_options = ("--store", f"file://{cluster.home}/own", "--only", f"{VOLUME}/kept")
+        last = stack.enter_context(middle.mirror("last", *store_options))
         last.server.start()
 
-        there = cluster.mount("there", url=last.url)
+        far_mount = cluster.mount("there", url=last.url)
         stack.callback(cluster.unmount, "there")
-        (there / "kept" / "written there").write_bytes(chance.randbytes(1_500_000))
+        (far_mount / "kept" / "written there").write_bytes(rng.randbytes(1_500_000))
         (home / "rest" / "rest0").rename(home / "kept" / "moved in")
-        wait_for(lambda: (there / "kept" / "moved in").exists(), "the third site to hear of it")
+        wait_for(lambda: (far_mount / "kept" / "moved in").exists(), "the third site to hear of it")
         expected = sums(home / "kept")
-        assert sums(there / "kept") == expected
+        assert sums(far_mount / "kept") == expected
         cluster.unmount("mnt")
-        known = json.loads(keelfs("mirror", "list", cluster.address, "--json").stdout)
-        assert sorted(one["through"] for one in known) == ["", f"127.0.0.1:{int(middle.address.rpartition(':')[2]) + 1}"]
+        mirrors = json.loads(keelfs("mirror", "list", cluster.address, "--json").stdout)
+        assert sorted(mirror["through"] for mirror in mirrors) == [
+            "",
+            f"127.0.0.1:{int(middle.address.rpartition(':')[2]) + 1}",
+        ]
         end = cluster.status()["index_applied"]
         wait_for(lambda: int(str(status(last)["data_index"])) >= int(end), "the directory's data to be copied")  # type: ignore[call-overload]
         assert status(last)["only"] == [f"{VOLUME}/kept"]
@@ -53,10 +58,10 @@ def test_a_third_site_with_the_data_of_one_directory(home: Path) -> None:
 
         cluster.server.stop()
         (cluster.home / "objects").rename(cluster.home / "gone")
-        assert sums(there / "kept") == expected
+        assert sums(far_mount / "kept") == expected
         keelfs("mirror", "promote", last.address, "--yes")
-        (there / "kept" / "after").write_bytes(b"it goes on")
+        (far_mount / "kept" / "after").write_bytes(b"it goes on")
         wait_for(lambda: status(middle)["index"] == status(last)["index"] or not status(middle)["trouble"], "the middle one")
-        (cluster.home / "gone").rename(cluster.home / "objects")  # what was not copied is read in the old store
+        (cluster.home / "gone").rename(cluster.home / "objects")  # uncopied data is read from the old store
         assert keelfs("fsck", "--deep", last.url).returncode == 0
-        assert len(sums(there / "rest")) == 2
+        assert len(sums(far_mount / "rest")) == 2

@@ -1,11 +1,12 @@
-"""A source of three nodes and its mirrors, each node in a network of its own, with mounts at every site that write all the
-time, while links between the sites are cut and nodes are killed on both sides.
+"""A three-node source and its mirrors, while links between the sites are cut and nodes are killed on both sides.
 
- - No program on any mount sees an error, and what was acknowledged at one site is at all of them.
- - After each fault, every mirror catches up.
- - After the death of the source, a mount at a mirror writes again once that mirror is promoted.
+Each node has its own network namespace, and a mount at every site writes continuously. The test requires:
 
-bench/pauses.py measures how long these take. A seed repeats the faults of a run, though not their moments.
+- No program sees an error, and a change that was acknowledged at one site reaches all of them.
+- After each fault, every mirror catches up.
+- After the source dies, a mount at a mirror can write again once that mirror is promoted.
+
+bench/pauses.py measures how long these take. A seed reproduces the faults of a run, but not their timing.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ from tests.system.cluster.steady_writer import SteadyWriter
 
 #: Characters of each node's and mount's log that a failure shows.
 LOG_SHOWN = 6000
-#: Nodes of one machine that are started and elected side by side take turns on its cores.
+#: The nodes of the source. All nodes share this machine's cores while they start and hold elections.
 SOURCE = ("n1", "n2", "n3")
 #: Sessions live as long as they do by default: on a busy machine a killed node may take 20 s to serve again.
 OPTIONS = ("--session-ttl", "60s")
 
 
 class Site(NetworkCluster):
-    """A mirror."""
+    """A mirror cluster of `source`, in the same network lab."""
 
     def __init__(self, home: Path, lab: Lab, names: Sequence[str], source: NetworkCluster) -> None:
         super().__init__(home, lab, names, OPTIONS)
@@ -53,7 +54,7 @@ class Site(NetworkCluster):
             make_node(plan.certs, node.name, [self.lab.address[node.name], "127.0.0.1"])
         options = ["--source", self._source.plan.nodes[0].listen, "--data", plan.data(first), "--name", first.name]
         options += ["--listen", first.listen, "--peer", first.peer, "--certs", plan.certs]
-        # All labs have the same addresses, so the certificates that this user has noted for them may be another test's.
+        # All labs have the same addresses, so the certificates remembered for those addresses may be another test's.
         keelfs("mirror", "create", *options, env=self._source.env, network=self.lab.file(first.name))
         start_and_join(plan, self.nodes, self.connect)
         with self._source.admin(self._source.leader()) as source:
@@ -61,7 +62,7 @@ class Site(NetworkCluster):
                 source.add_grant(encode(Grant(NODE + node.name, Role.MIRROR)))
 
     def index(self) -> int:
-        """Of the source, as far as this mirror has come; 0 while nobody leads."""
+        """Return the index of the source up to which this mirror has applied changes, or 0 while it has no leader."""
         view = self.view()
         if view is None or not view.leader:
             return 0
@@ -83,9 +84,9 @@ def sites(home: Path, *mirrors: Sequence[str]) -> Iterator[tuple[NetworkCluster,
         source.mount("mnt")
         copies = []
         for number, names in enumerate(mirrors, 1):
-            place = home / f"mirror{number}"
-            place.mkdir()
-            copy = stack.enter_context(Site(place, lab, names, source))
+            folder = home / f"mirror{number}"
+            folder.mkdir()
+            copy = stack.enter_context(Site(folder, lab, names, source))
             copy.start()
             copy.mount("mnt")
             copies.append(copy)
@@ -102,65 +103,65 @@ def last_index(source: NetworkCluster) -> int:
         return leader.changelog_stat().last
 
 
-def everything(folder: Path) -> dict[str, bytes]:
-    """All files, with the bytes of those that were written to: the writers' tens of thousands are empty."""
-    found = {}
+def read_tree(folder: Path) -> dict[str, bytes]:
+    """Return the contents of all files by path. Only data files are read, because the writers' many files are empty."""
+    files = {}
     for top, _, names in os.walk(folder):
-        found.update({f"{top[len(str(folder)) :]}/{name}": b"" for name in names})
-    return {name: (folder / name[1:]).read_bytes() if "/data" in name else data for name, data in found.items()}
+        files.update({f"{top[len(str(folder)) :]}/{name}": b"" for name in names})
+    return {name: (folder / name[1:]).read_bytes() if "/data" in name else data for name, data in files.items()}
 
 
-def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequence[Site]) -> None:
+def inject_fault_and_heal(rng: random.Random, source: NetworkCluster, copies: Sequence[Site]) -> None:
     """Cause one short fault, and wait until all mirrors have caught up."""
-    copy = chance.choice(copies)
-    cluster = chance.choice([source, copy])
-    name = chance.choice(list(cluster.nodes))
-    fault = chance.choice(["cut", "kill", "both"])
+    copy = rng.choice(copies)
+    cluster = rng.choice([source, copy])
+    name = rng.choice(list(cluster.nodes))
+    fault = rng.choice(["cut", "kill", "both"])
     print(f"{fault} {name}")
     if fault != "kill":
-        for one in copy.nodes:
-            source.lab.cut(one, SOURCE)
+        for node_name in copy.nodes:
+            source.lab.cut(node_name, SOURCE)
     if fault != "cut":
         cluster.kill(name)
-    let_pass(chance.random() * 2, "the fault lasts")
+    let_pass(rng.random() * 2, "the fault lasts")
     source.lab.heal()
     if fault != "cut":
         cluster.nodes[name].start()
-    for one in (source, *copies):
-        one.healthy()
-    wanted = last_index(source)
-    for one in copies:
-        wait_for(lambda one=one: one.index() >= wanted, "a mirror to catch up")
+    for site in (source, *copies):
+        site.healthy()
+    source_index = last_index(source)
+    for site in copies:
+        wait_for(lambda site=site: site.index() >= source_index, "a mirror to catch up")
 
 
 @pytest.mark.budget(quick_s=8, full_s=25)
 @pytest.mark.parametrize(
     "mirrors", [pytest.param([["m1"]], id="one"), pytest.param([["m1"], ["k1", "k2", "k3"]], id="two", marks=pytest.mark.full)]
 )
-def test_sites_through_faults(home: Path, budget: Budget, mirrors: list[list[str]]) -> None:
+def test_mirrors_converge_despite_partitions_and_killed_nodes(home: Path, budget: Budget, mirrors: list[list[str]]) -> None:
     with sites(home, *mirrors) as (source, copies):
-        tops = [one.home / "mnt" for one in (source, *copies)]
+        tops = [site.home / "mnt" for site in (source, *copies)]
         with contextlib.ExitStack() as stack:
             writers = [stack.enter_context(SteadyWriter(top / f"site{number}")) for number, top in enumerate(tops)]
             for writer in writers:
                 writer.more(20)
             for seed in budget.seeds():
-                chance = random.Random(seed)
-                break_and_mend(chance, source, copies)
-                for at, top in enumerate(tops):
-                    (top / f"site{at}" / f"data{seed}").write_bytes(chance.randbytes(chance.randrange(200_000)))
+                rng = random.Random(seed)
+                inject_fault_and_heal(rng, source, copies)
+                for site_number, top in enumerate(tops):
+                    (top / f"site{site_number}" / f"data{seed}").write_bytes(rng.randbytes(rng.randrange(200_000)))
                 for writer in writers:
                     writer.more(5)
         sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
-        wanted = last_index(source)
+        source_index = last_index(source)
         for copy in copies:
-            wait_for(lambda copy=copy: copy.index() >= wanted, "a mirror to have everything")
+            wait_for(lambda copy=copy: copy.index() >= source_index, "a mirror to have everything")
             copy.same_state()
         source.same_state()
-        first = everything(tops[0])
+        first = read_tree(tops[0])
         assert len(first) >= sum(writer.done for writer in writers)
         for top in tops[1:]:
-            assert everything(top) == first
+            assert read_tree(top) == first
         source.kill(*source.nodes)
         with copies[0].admin(copies[0].leader()) as leader:
             leader.promote_mirror(force=True)

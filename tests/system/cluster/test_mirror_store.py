@@ -1,4 +1,4 @@
-"""A mirror with a store of its own, as real processes: it fills, and then the source may go with all it has."""
+"""A mirror with its own store, with real processes. Once it has copied all data, it needs neither the source nor its store."""
 
 from __future__ import annotations
 
@@ -21,68 +21,68 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 
-def write(top: Path, numbers: Iterable[int], chance: random.Random) -> None:
+def write(top: Path, numbers: Iterable[int], rng: random.Random) -> None:
     for number in numbers:
-        (top / f"f{number}").write_bytes(chance.randbytes(chance.choice([100, 5000, 300_000, 2_500_000])))
+        (top / f"f{number}").write_bytes(rng.randbytes(rng.choice([100, 5000, 300_000, 2_500_000])))
 
 
 def has_all(mirror: Cluster, index: int) -> bool:
-    """Of the source, up to this index of it."""
+    """Return whether the mirror has copied all data up to the source's `index`."""
     with mirror.admin() as client:
-        found = client.mirror_status()
-    return found.data_index >= index and not found.pending_bytes
+        status = client.mirror_status()
+    return status.data_index >= index and not status.pending_bytes
 
 
-def copying(mirror: Cluster) -> list[int]:
-    """The process that copies."""
+def copier_pids(mirror: Cluster) -> list[int]:
+    """Return the PIDs of the mirror's child processes that copy data."""
     pid = mirror.server.pid
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return [int(child) for child in children if b"copy" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
-def test_the_source_goes_with_its_store_and_every_file_is_read_and_then_written(home: Path) -> None:
-    chance = random.Random(11)
+def test_a_mirror_serves_all_files_and_is_promoted_without_the_sources_store(home: Path) -> None:
+    rng = random.Random(11)
     with Cluster(home) as cluster:
         cluster.start("--block-size", "1MiB")
         home = cluster.mount("mnt")
-        write(home, range(8), chance)
-        away = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
+        write(home, range(8), rng)
+        mirror = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
         try:
-            away.server.start()
-            wait_for(lambda: has_all(away, 1), "the mirror's store to be filled")
-            [copier] = copying(away)
-            write(home, range(5, 14), chance)  # some anew
+            mirror.server.start()
+            wait_for(lambda: has_all(mirror, 1), "the mirror's store to be filled")
+            [copier] = copier_pids(mirror)
+            write(home, range(5, 14), rng)  # overwrites some of the files
             os.kill(copier, signal.SIGKILL)
             (home / "f0").unlink()
             expected = sums(home)
-            cluster.unmount("mnt")  # nothing is dirty, and nobody writes
+            cluster.unmount("mnt")  # stores all dirty data, so that the index below is final
             last = cluster.status()["index_applied"]
-            wait_for(lambda: has_all(away, last), "what came later to be there, too")
-            assert copying(away) != [copier]
+            wait_for(lambda: has_all(mirror, last), "what came later to be there, too")
+            assert copier_pids(mirror) != [copier]
             cluster.server.stop()
             (cluster.home / "objects").rename(cluster.home / "gone")
 
-            copy = cluster.mount("away", url=away.url)
+            copy = cluster.mount("away", url=mirror.url)
             assert sums(copy) == expected
             assert not (cluster.home / "objects").exists()
 
-            keelfs("mirror", "promote", away.address, "--yes")
-            wait_for(lambda: _writes(copy / "mine"), "the mount to write after the promotion")
-            data = chance.randbytes(1_500_000)
+            keelfs("mirror", "promote", mirror.address, "--yes")
+            wait_for(lambda: _can_write(copy / "mine"), "the mount to write after the promotion")
+            data = rng.randbytes(1_500_000)
             (copy / "own").write_bytes(data)
             cluster.unmount("away")
-            copy = cluster.mount("again", url=away.url)
+            copy = cluster.mount("again", url=mirror.url)
             assert (copy / "own").read_bytes() == data
-            settings = json.loads(keelfs("volume", "show", away.url, "--json").stdout)
+            settings = json.loads(keelfs("volume", "show", mirror.url, "--json").stdout)
             assert f"{cluster.home}/own" in json.dumps(settings)
             assert "far_store" not in json.dumps(settings)
         finally:
             for name in list(cluster.mounts):
                 cluster.unmount(name)
-            away.server.stop()
+            mirror.server.stop()
 
 
-def _writes(path: Path) -> bool:
+def _can_write(path: Path) -> bool:
     try:
         path.write_bytes(b"mine")
     except OSError:
@@ -90,49 +90,49 @@ def _writes(path: Path) -> bool:
     return os.path.getsize(path) == 4
 
 
-def _load(home: Path, chance: random.Random, stop: threading.Event) -> None:
-    """Files come, change and go."""
+def _load(home: Path, rng: random.Random, stop: threading.Event) -> None:
+    """Create, modify and remove random files until `stop` is set."""
     while not stop.is_set():
-        path, what = home / f"f{chance.randrange(60)}", chance.random()
-        if what < 0.6 or not path.exists():
-            path.write_bytes(chance.randbytes(chance.choice([100, 6000, 200_000, 1_500_000])))
-        elif what < 0.8:
+        path, roll = home / f"f{rng.randrange(60)}", rng.random()
+        if roll < 0.6 or not path.exists():
+            path.write_bytes(rng.randbytes(rng.choice([100, 6000, 200_000, 1_500_000])))
+        elif roll < 0.8:
             path.unlink()
         else:
             with open(path, "r+b") as file:
-                file.seek(chance.randrange(100_000))
-                file.write(chance.randbytes(50_000))
+                file.seek(rng.randrange(100_000))
+                file.write(rng.randbytes(50_000))
 
 
-def test_nothing_is_missing_after_many_kills(home: Path, budget: Budget) -> None:
+def test_a_mirrors_store_is_complete_despite_kills_of_its_server_and_copier(home: Path, budget: Budget) -> None:
     stop = threading.Event()
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.start("--block-size", "1MiB")
         home = cluster.mount("mnt")
-        away = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
+        mirror = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
         try:
-            away.server.start()
+            mirror.server.start()
             loading = threads.submit(_load, home, random.Random(budget.seed), stop)
             for seed in budget.seeds():
-                chance = random.Random(seed)
-                assert not stop.wait(chance.uniform(0.5, 4))
-                if chance.random() < 0.3:
-                    away.server.kill()
-                    away.server.start()
-                for copier in copying(away):
+                rng = random.Random(seed)
+                assert not stop.wait(rng.uniform(0.5, 4))
+                if rng.random() < 0.3:
+                    mirror.server.kill()
+                    mirror.server.start()
+                for copier in copier_pids(mirror):
                     os.kill(copier, signal.SIGKILL)
             stop.set()
             loading.result()
             expected = sums(home)
             cluster.unmount("mnt")
             last = cluster.status()["index_applied"]
-            wait_for(lambda: has_all(away, last), "all to be there")
+            wait_for(lambda: has_all(mirror, last), "all to be there")
             cluster.server.stop()
             (cluster.home / "objects").rename(cluster.home / "gone")
-            assert sums(cluster.mount("away", url=away.url)) == expected
+            assert sums(cluster.mount("away", url=mirror.url)) == expected
             cluster.unmount("away")
-            keelfs("mirror", "promote", away.address, "--yes")
-            keelfs("fsck", "--deep", away.url)
+            keelfs("mirror", "promote", mirror.address, "--yes")
+            keelfs("fsck", "--deep", mirror.url)
         finally:
             stop.set()
-            away.server.stop()
+            mirror.server.stop()

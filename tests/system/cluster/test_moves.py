@@ -1,5 +1,7 @@
-"""`keelfs volume move` between real servers, under real mounts. tests/unit/core/test_core_moves.py has the faults at each
-step."""
+"""`keelfs volume move` between real servers, under real mounts.
+
+tests/unit/core/test_core_moves.py injects faults at each step of a move.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ def is_locked(path: Path) -> bool:
 
 
 def require_sound(cluster: Cluster) -> None:
-    """gc deletes nothing that a file needs, and no group keeps anything of a volume that has left."""
+    """Run gc and fsck, to check that gc deletes no live data and that no group keeps remnants of a moved volume."""
     cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
     assert json.loads(cluster.keelfs("fsck", f"keel://{cluster.address}", "--deep", "--json").stdout)["clean"]
 
@@ -54,26 +56,26 @@ def require_sound(cluster: Cluster) -> None:
 def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 1)
-        one, other = cluster.mount("one"), cluster.mount("other")
+        mount_a, mount_b = cluster.mount("one"), cluster.mount("other")
         data = os.urandom(1 << 20)
         for name in ("kept", "unlinked", "locked"):
-            (one / name).write_bytes(data)
-        cluster.keelfs("snapshot", "create", one, "then")
+            (mount_a / name).write_bytes(data)
+        cluster.keelfs("snapshot", "create", mount_a, "then")
         owner = (home / "objects" / VOLUME / "shared" / "owner").read_bytes()
-        with (one / "unlinked").open("rb") as unlinked, (one / "locked").open("r+b") as locked:
-            (one / "unlinked").unlink()
+        with (mount_a / "unlinked").open("rb") as unlinked, (mount_a / "locked").open("r+b") as locked:
+            (mount_a / "unlinked").unlink()
             fcntl.flock(locked, fcntl.LOCK_EX)
-            with repeating(Echo(one, other)):
+            with repeating(Echo(mount_a, mount_b)):
                 move(cluster, 2)
                 assert (home / "objects" / VOLUME / "shared" / "owner").read_bytes() == owner
                 require_sound(cluster)
                 move(cluster, 1)
-            assert is_locked(other / "locked")
+            assert is_locked(mount_b / "locked")
             assert os.fstat(unlinked.fileno()).st_nlink == 0
             assert unlinked.read() == data
-        assert (other / ".snapshots" / "then" / "unlinked").read_bytes() == data
+        assert (mount_b / ".snapshots" / "then" / "unlinked").read_bytes() == data
         before = len(cluster.objects("*_1048576"))
-        cluster.keelfs("snapshot", "delete", one, "then")
+        cluster.keelfs("snapshot", "delete", mount_a, "then")
         wait_for(lambda: len(cluster.objects("*_1048576")) == before - 1, "the deletion of the unlinked file's object")
 
 
@@ -83,31 +85,31 @@ def test_moves_under_fio_git_and_locks_cause_no_error(home: Path, budget: Budget
     with Cluster(home, nodes, groups=2) as cluster:
         cluster.start("--group", 1)
         follower = next((node.listen for node in cluster.plan.nodes if node.name != cluster.leader()), "auto")
-        one, other = cluster.mount("one"), cluster.mount("other", "--prefer-node", follower)
+        mount_a, mount_b = cluster.mount("one"), cluster.mount("other", "--prefer-node", follower)
         for name in ("fio", "git"):
-            (one / name).mkdir()
-        subprocess.run(["git", "init", "-q"], cwd=one / "git", check=True)
+            (mount_a / name).mkdir()
+        subprocess.run(["git", "init", "-q"], cwd=mount_a / "git", check=True)
         for number in range(1000):
-            (one / f"file{number}").write_bytes(b"small")
-        turns = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN))
+            (mount_a / f"file{number}").write_bytes(b"small")
+        lock_operations = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN))
 
         def probe() -> None:
-            fcntl.flock(probed, next(turns))  # one request, which the servers have to log
+            fcntl.flock(probed, next(lock_operations))  # one request, which the servers have to log
             let_pass(0.01, "the probe must not be the load")
 
         def lock() -> None:
-            assert is_locked(other / "file0")
+            assert is_locked(mount_b / "file0")
             let_pass(0.1, "the same")
 
         def fio() -> None:
-            subprocess.run(FIO.split(), cwd=one / "fio", check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(FIO.split(), cwd=mount_a / "fio", check=True, stdout=subprocess.DEVNULL)
 
         def git() -> None:
-            subprocess.run(["bash", "-c", GIT], cwd=one / "git", check=True)
+            subprocess.run(["bash", "-c", GIT], cwd=mount_a / "git", check=True)
 
-        with (one / "file0").open("r+b") as locked, (other / "file1").open("r+b") as probed:
+        with (mount_a / "file0").open("r+b") as locked, (mount_b / "file1").open("r+b") as probed:
             fcntl.flock(locked, fcntl.LOCK_EX)
-            with repeating(probe, lock, fio, git, echo := Echo(one, other)):
+            with repeating(probe, lock, fio, git, echo := Echo(mount_a, mount_b)):
                 for group in (group for _ in budget.seeds() for group in (2, 1)):
                     move(cluster, group)
                     wait_for(lambda count=echo.count: echo.count > count + 5, "work between the moves")  # type: ignore[misc]
@@ -118,10 +120,10 @@ def test_moves_under_fio_git_and_locks_cause_no_error(home: Path, budget: Budget
 def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path, budget: Budget) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
-        one, other = cluster.mount("one"), cluster.mount("other")
+        mount_a, mount_b = cluster.mount("one"), cluster.mount("other")
         for number in range(1500):
-            (one / f"file{number}").write_bytes(b"small")
-        with (one / "file0").open("r+b") as locked, cluster.admin() as client, repeating(Echo(one, other)):
+            (mount_a / f"file{number}").write_bytes(b"small")
+        with (mount_a / "file0").open("r+b") as locked, cluster.admin() as client, repeating(Echo(mount_a, mount_b)):
             fcntl.flock(locked, fcntl.LOCK_EX)
             for seed, group in zip(budget.seeds(), itertools.cycle((3, 2))):
                 rng = random.Random(seed)
@@ -131,23 +133,23 @@ def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path, bu
                 client.move_volume(VOLUME, group)
                 let_pass(rng.uniform(0, 1.8), "the kill hits any step of the move")
                 os.kill(pid, signal.SIGKILL)
-                wait_for(lambda group=group: not cluster.keelfs(*_move(cluster, group), check=False).returncode)  # type: ignore[misc]
-                assert is_locked(other / "file0")
+                wait_for(lambda group=group: not cluster.keelfs(*_move_command(cluster, group), check=False).returncode)  # type: ignore[misc]
+                assert is_locked(mount_b / "file0")
                 cluster.healthy()
         require_sound(cluster)
 
 
-def _move(cluster: Cluster, group: int) -> tuple[object, ...]:
+def _move_command(cluster: Cluster, group: int) -> tuple[object, ...]:
     return "volume", "move", cluster.url, "--group", group
 
 
-def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_cannot(home: Path) -> None:
+def test_a_stalled_move_keeps_the_volume_usable_and_refuses_conflicting_commands(home: Path) -> None:
     with Cluster(home, groups=3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1)
         client = stack.enter_context(cluster.admin())
         mount, target = cluster.mount("mnt"), wait_for(lambda: cluster.group_pid("n1", 2))
-        assert "there is no Raft group 9" in cluster.keelfs(*_move(cluster, 9), check=False).stderr
-        assert "is in Raft group 1 already" in cluster.keelfs(*_move(cluster, 1)).stderr
+        assert "there is no Raft group 9" in cluster.keelfs(*_move_command(cluster, 9), check=False).stderr
+        assert "is in Raft group 1 already" in cluster.keelfs(*_move_command(cluster, 1)).stderr
         assert "no move was under way" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
         with pytest.raises(ClientError, match="must name a volume"):
             list(client.slices_in_use())
@@ -155,7 +157,11 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
         try:
             assert client.move_volume(VOLUME, 2).phase == "copying"
             (mount / "file").write_bytes(os.urandom(1 << 20))
-            for words in (("gc", cluster.url), ("volume", "destroy", cluster.url, "--yes", "--force"), _move(cluster, 3)):
+            for words in (
+                ("gc", cluster.url),
+                ("volume", "destroy", cluster.url, "--yes", "--force"),
+                _move_command(cluster, 3),
+            ):
                 assert "is moving to" in cluster.keelfs(*words, check=False).stderr
             assert "is in Raft group 1\n" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
             move(cluster, 3)
@@ -193,7 +199,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         # The store's record now has the addresses of group 2, and still the id of group 1.
         adopted = cluster.keelfs("volume", "load", home / "dump", cluster.url_of("thief"), "--adopt", check=False)
         assert "uses these objects" in adopted.stderr
-        with Cluster(_made(home / "stranger")) as stranger:
+        with Cluster(_mkdir(home / "stranger")) as stranger:
             stranger.server.start()
             adopted = stranger.keelfs("volume", "load", home / "dump", stranger.url, "--adopt", check=False)
             assert "still exists" in adopted.stderr
@@ -206,14 +212,14 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         cluster.keelfs("volume", "key", "create", home / "new.key")
         cluster.keelfs("volume", "key", "enable", cluster.url, "--key-file", home / "new.key")
         cluster.keelfs("volume", "destroy", cluster.url, "--yes", "--force")
-        with pytest.raises(ClientError) as gone:
+        with pytest.raises(ClientError) as raised:
             client.volume(VOLUME)
-        assert gone.value.errno == errno.ENOENT
+        assert raised.value.errno == errno.ENOENT
         cluster.keelfs("format", cluster.url, "--store", f"file://{home}/third", "--group", 1)
         move(cluster, 2)
 
 
-def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_after_its_promotion(home: Path) -> None:
+def test_a_lagging_mirror_keeps_its_data_through_a_move_and_can_be_promoted(home: Path) -> None:
     with Cluster(home, groups=2) as source, contextlib.ExitStack() as stack:
         source.start("--group", 1)
         client, mount, data = stack.enter_context(source.admin()), source.mount("mnt"), os.urandom(1 << 20)
@@ -246,14 +252,15 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         move(mirror, 1)
         new = mirror.mount("new")
         (new / "kept").unlink()
-        last_of_source = mirror.keelfs("backup", "list", mirror.url).stdout.splitlines()[1].split()[1]  # it keeps the data
+        # The source's last backup still keeps the removed file's data.
+        last_of_source = mirror.keelfs("backup", "list", mirror.url).stdout.splitlines()[1].split()[1]
         mirror.keelfs("backup", "delete", mirror.url, last_of_source, "--yes")
         wait_for(lambda: len(source.objects("*_1048576")) == 1, "a deletion by the new owner")
         assert (new / "from the mirror").read_bytes() == data
         assert source.keelfs("gc", source.url, "--delete", check=False).returncode
 
 
-def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
+def test_a_group_restored_to_before_a_move_does_not_reclaim_the_volume(home: Path) -> None:
     with Cluster(home, groups=2, plan=local_plan.make_cluster(home, 1, 3)) as cluster:
         cluster.start("--group", 2)
         cluster.keelfs("backup", "run", cluster.url)
@@ -273,9 +280,9 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
             assert client.of_group(2).volume(VOLUME).group == 1
         cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         assert (cluster.mount("mnt") / "new").read_bytes() == data
-        assert "has an outdated copy" in cluster.keelfs(*_move(cluster, 2), check=False).stderr
+        assert "has an outdated copy" in cluster.keelfs(*_move_command(cluster, 2), check=False).stderr
 
 
-def _made(directory: Path) -> Path:
+def _mkdir(directory: Path) -> Path:
     directory.mkdir()
     return directory

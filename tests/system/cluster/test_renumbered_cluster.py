@@ -14,7 +14,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted
 
 
-def moved(text: str) -> str:
+def with_new_address(text: str) -> str:
     return text.replace("127.0.0.1", "127.0.0.2")
 
 
@@ -24,27 +24,30 @@ def test_all_nodes_get_new_addresses_and_a_mount_with_the_old_url_loses_nothing(
     with Cluster(home, 3, groups=2) as cluster:
         cluster.start("--group", 2)
         mount, file = Held(cluster, "mnt"), home / "mnt/file"
-        with mounted(mount), file.open("wb", buffering=0) as opened:
-            opened.write(b"before")
+        with mounted(mount), file.open("wb", buffering=0) as stream:
+            stream.write(b"before")
             cluster.stop()
             for name in cluster.nodes:
-                (settings := cluster.data(name) / "node.json").write_text(moved(settings.read_text()))
+                (settings := cluster.data(name) / "node.json").write_text(with_new_address(settings.read_text()))
             cluster.start_nodes()
-            there = moved(cluster.address)
-            assert "certs renew --host" in cluster.keelfs("status", there, check=False).stderr
+            new_address = with_new_address(cluster.address)
+            assert "certs renew --host" in cluster.keelfs("status", new_address, check=False).stderr
             cluster.keelfs("cluster", "certs", "renew", *cluster.plan.certs.glob("n?.crt"), "--host", "127.0.0.2")
-            assert f"keelfs cluster reconnect {there}" in cluster.keelfs("status", "--check", there, check=False).stdout
-            cluster.keelfs("cluster", "reconnect", there, "--timeout", "3m")
+            assert (
+                f"keelfs cluster reconnect {new_address}"
+                in cluster.keelfs("status", "--check", new_address, check=False).stdout
+            )
+            cluster.keelfs("cluster", "reconnect", new_address, "--timeout", "3m")
             [record] = cluster.objects("owner")
             assert json.loads(record.read_text())["admins"].count("127.0.0.2") == 3
 
             note = node_note(home / "mnt", VolumeUrl.parse(cluster.url)).path
             assert str(note) in cluster.log("mnt")
-            note.write_text(json.dumps(json.loads(note.read_text()) | {"nodes": there.split(",")}))
-            os.fsync(opened.fileno())
+            note.write_text(json.dumps(json.loads(note.read_text()) | {"nodes": new_address.split(",")}))
+            os.fsync(stream.fileno())
             mount.crash()
-            opened.write(b" and after")
-            os.fsync(opened.fileno())
+            stream.write(b" and after")
+            os.fsync(stream.fileno())
             assert "127.0.0.2" in cluster.keelfs("status", home / "mnt").stdout
             for command in ("grant list", "cluster group list", "file info", "snapshot list", "trash list", "usage", "fsck"):
                 cluster.keelfs(*command.split(), home / "mnt")

@@ -1,5 +1,8 @@
-"""Two consecutive releases (tests/kit/real/releases.py) work together: three nodes and a mirror change release one by one,
-forwards and back, while a mount of each release writes, and reads what the other one wrote. `make upgrade-test` runs it."""
+"""Two consecutive releases (tests/kit/real/releases.py) work together. `make upgrade-test` runs this test.
+
+Three nodes and a mirror are upgraded and downgraded one by one, while a mount of each release writes files and reads those of
+the other.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from tests.kit.real.releases import Releases, newest_format, releases, running
 from tests.kit.waiting import wait_for
 
 SIZES = (100, 50_000, 300, 1_500_000)  # inline, in a pack, inline, in a block of its own
-KEPT = 60  # files of each mount: enough for the leader to keep and pack the listing
+KEPT = 60  # live files per mount: enough for the leader to cache and pack the listing
 
 
 def contents(name: str) -> bytes:
@@ -30,19 +33,19 @@ def contents(name: str) -> bytes:
 
 
 class Writer(threading.Thread):
-    """Writes files in a directory of its own, publishes them in a shared one, and checks the newest of the other writer."""
+    """Writes files in its own directory, renames them into a shared one, and verifies the other writer's newest file."""
 
     def __init__(self, mount: Path) -> None:
         super().__init__(daemon=True, name=mount.name)
         self.mount, self.other = mount, self
         self.published: list[str] = []
         self.error: Exception | None = None
-        self.has_ended = threading.Event()
+        self.stop_requested = threading.Event()
 
     def run(self) -> None:
         try:
             (self.mount / self.name).mkdir()
-            while not self.has_ended.wait(0.2):
+            while not self.stop_requested.wait(0.2):
                 self._step(f"{self.name}-{len(self.published)}")
         except Exception as error:
             self.error = error
@@ -62,57 +65,58 @@ class Writer(threading.Thread):
 
 
 def advance(writers: Sequence[Writer], steps: int) -> None:
-    for one, goal in [(one, len(one.published) + steps) for one in writers]:
-        wait_for(lambda one=one, goal=goal: one.error or len(one.published) >= goal, f"the mount {one.name}")
-        assert one.error is None, f"on the mount {one.name}: {one.error!r}"
+    """Wait until each writer has published `steps` more files, and assert that none has failed."""
+    for writer, goal in [(writer, len(writer.published) + steps) for writer in writers]:
+        wait_for(lambda writer=writer, goal=goal: writer.error or len(writer.published) >= goal, f"the mount {writer.name}")
+        assert writer.error is None, f"on the mount {writer.name}: {writer.error!r}"
 
 
 def replace(cluster: Cluster, name: str, release: Path) -> None:
-    """Stop a node, and prepare its start with that release."""
-    before = cluster.nodes[name]
-    assert before.stop() == 0
-    cluster.nodes[name] = Program(before.arguments, before.log, env=running(release))
+    """Stop a node, and configure it to use `release` at its next start."""
+    old_process = cluster.nodes[name]
+    assert old_process.stop() == 0
+    cluster.nodes[name] = Program(old_process.arguments, old_process.log, env=running(release))
 
 
 def command(release: Path, cluster: Cluster, *arguments: object) -> str:
     words = [sys.executable, "-m", "keelfs", *map(str, arguments)]
-    done = subprocess.run(words, env=cluster.env | running(release), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
-    return done.stdout
+    process = subprocess.run(words, env=cluster.env | running(release), capture_output=True, text=True, check=False)
+    assert process.returncode == 0, f"{arguments}: {process.stdout}{process.stderr}"
+    return process.stdout
 
 
 def refusal(cluster: Cluster, *arguments: object) -> str:
-    done = cluster.keelfs(*arguments, check=False)
-    assert done.returncode, f"{arguments} was not refused: {done.stdout}{done.stderr}"
-    return " ".join(done.stderr.split())
+    process = cluster.keelfs(*arguments, check=False)
+    assert process.returncode, f"{arguments} was not refused: {process.stdout}{process.stderr}"
+    return " ".join(process.stderr.split())
 
 
 def start_mirror(source: Cluster, old: Path) -> Cluster:
     (source.home / "mirror").mkdir()
     mirror = Cluster(source.home / "mirror")
     source.keelfs("cluster", "certs", "node", "m1", "--dir", source.plan.certs, "--host", "127.0.0.1")
-    place = ("--data", mirror.data(), "--name", "m1", "--listen", mirror.address, "--certs", source.plan.certs)
-    command(old, source, "mirror", "create", "--source", source.address, *place)
+    node_options = ("--data", mirror.data(), "--name", "m1", "--listen", mirror.address, "--certs", source.plan.certs)
+    command(old, source, "mirror", "create", "--source", source.address, *node_options)
     replace(mirror, "n1", old)
     mirror.server.start()
     return mirror
 
 
 def mirror_follows(source: Cluster, mirror: Cluster) -> None:
-    """A mirror compares the digest of each record, and halts if it differs."""
+    """Wait until the mirror has caught up. It halts if the digest of any record differs, which fails the test."""
     with source.admin(source.leader()) as leader:
         index = leader.status(brief=True).index_applied
 
-    def look() -> bool:
+    def has_caught_up() -> bool:
         status = json.loads(source.keelfs("mirror", "status", mirror.address, "--json", check=False).stdout or "{}")
         assert not status.get("halted"), status
         return status.get("index", 0) >= index
 
-    wait_for(look, "the mirror", every_s=0.2)
+    wait_for(has_caught_up, "the mirror", every_s=0.2)
 
 
 def roll(cluster: Cluster, release: Path, writers: Sequence[Writer]) -> None:
-    """Change the nodes one by one. In each mixed cluster, both releases lead."""
+    """Switch the nodes to `release` one by one. While the releases are mixed, a node of each gets to lead."""
     for name in cluster.nodes:
         replace(cluster, name, release)
         advance(writers, 2)
@@ -126,7 +130,10 @@ def roll(cluster: Cluster, release: Path, writers: Sequence[Writer]) -> None:
 
 
 def finalize(cluster: Cluster, pair: Releases) -> None:
-    """All nodes run the new release. A new format, if it has one, is off until now, and ends the way back."""
+    """Finalize the upgrade of a cluster whose nodes all run the new release.
+
+    If that release has a new format, check that the format is disabled before finalizing, and prevents a downgrade afterwards.
+    """
     before, after = map(newest_format, pair)
     assert before < after or not pair.is_synthetic
     hold = ("snapshot", "hold", f"{cluster.url}/shared", "early", "test")
@@ -152,7 +159,7 @@ def finalize(cluster: Cluster, pair: Releases) -> None:
 
 
 def restart(cluster: Cluster, name: str, release: Path) -> None:
-    """The new release leads afterwards, in n3."""
+    """Restart a node with `release`, and make n3, which runs the new release, the leader."""
     replace(cluster, name, release)
     cluster.nodes[name].start()
     cluster.healthy()
@@ -181,10 +188,10 @@ def test_two_consecutive_releases_work_together(home: Path) -> None:
             cluster.mounts[name].start()
         (home / "old/shared").mkdir()
         writers = [Writer(home / name) for name in cluster.mounts]
-        for one, other in itertools.permutations(writers):
-            one.other = other
-            one.start()
-            stack.callback(one.has_ended.set)
+        for writer, other in itertools.permutations(writers):
+            writer.other = other
+            writer.start()
+            stack.callback(writer.stop_requested.set)
         advance(writers, 10)
         for step, release in (
             ("mirror", new),
@@ -200,23 +207,23 @@ def test_two_consecutive_releases_work_together(home: Path) -> None:
                 replace(mirror, "n1", release)
                 mirror.server.start()
             mirror_follows(cluster, mirror)
-        command(old, cluster, "fsck", cluster.url)  # it cannot read the state once that has a newer format
+        command(old, cluster, "fsck", cluster.url)  # the old release cannot read the state after its format is raised
         finalize(cluster, pair)
         mirror_follows(cluster, mirror)
         cluster.keelfs("snapshot", "create", f"{cluster.url}/shared", "upgraded")
         advance(writers, KEPT + 5)  # mounts of both releases remove every file that the snapshot has
-        kept = {path.name: path.read_bytes() for path in (home / "new/shared/.snapshots/upgraded").iterdir()}
-        assert len(kept) >= 2 * KEPT
-        assert kept == {name: contents(name) for name in kept}
-        for one in writers:
-            one.has_ended.set()
-            one.join()
-            assert one.error is None
-        wanted = {name: contents(name) for one in writers for name in one.published[-KEPT:]}
-        for one in writers:
-            assert {path.name: path.read_bytes() for path in (one.mount / "shared").iterdir()} == wanted
-            assert "the session has ended" not in cluster.log(one.name)
-            cluster.unmount(one.name)
+        snapshot_files = {path.name: path.read_bytes() for path in (home / "new/shared/.snapshots/upgraded").iterdir()}
+        assert len(snapshot_files) >= 2 * KEPT
+        assert snapshot_files == {name: contents(name) for name in snapshot_files}
+        for writer in writers:
+            writer.stop_requested.set()
+            writer.join()
+            assert writer.error is None
+        expected = {name: contents(name) for writer in writers for name in writer.published[-KEPT:]}
+        for writer in writers:
+            assert {path.name: path.read_bytes() for path in (writer.mount / "shared").iterdir()} == expected
+            assert "the session has ended" not in cluster.log(writer.name)
+            cluster.unmount(writer.name)
         for release in pair:
             command(release, cluster, "cluster", "verify", cluster.address)
         command(new, cluster, "fsck", cluster.url, "--deep")

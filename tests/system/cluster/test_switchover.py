@@ -1,4 +1,4 @@
-"""To the other site and back, with real servers, stores and mounts."""
+"""Switchover and failback between two sites, with real servers, stores and mounts."""
 
 from __future__ import annotations
 
@@ -46,11 +46,12 @@ def sums(top: Path) -> dict[Path, bytes]:
     return {path.relative_to(top): hashlib.sha256(path.read_bytes()).digest() for path in top.rglob("*") if path.is_file()}
 
 
-def require_at_each_site(owner: Cluster, mirror: Cluster, wanted: object) -> None:
+def require_at_each_site(owner: Cluster, mirror: Cluster, expected: object) -> None:
+    """Assert that each site serves files with the `expected` checksums without the other site."""
     await_copy(owner, mirror)
     for site, lost in ((owner, mirror), (mirror, owner)):
         with without(lost):
-            assert sums(site.mount("alone", "--consistency", "local", "--cache-size", "0")) == wanted
+            assert sums(site.mount("alone", "--consistency", "local", "--cache-size", "0")) == expected
             site.unmount("alone")
 
 
@@ -71,7 +72,7 @@ def test_a_failback_copies_only_what_is_missing_and_the_backups_follow(home: Pat
             assert west.store in keelfs("volume", "show", west.url_of(name)).stdout
             await_copy(west, east)
         (west.mount("mnt") / "second").write_bytes(DATA)
-        wanted = sums(west.mountpoint)
+        expected = sums(west.mountpoint)
         west.unmount("mnt")
         at_west = blocks(west)
         assert switch_to(east)["epoch"] == switch_to(east)["epoch"] == 2
@@ -81,11 +82,11 @@ def test_a_failback_copies_only_what_is_missing_and_the_backups_follow(home: Pat
         assert [site.log("n1").count("Admin.SaveImage") for site in (east, west)] == [1, 2], "for the creation and the restores"
         keelfs("backup", "verify", east.store)
         keelfs("status", "--check", east.address)
-        require_at_each_site(east, west, wanted)
+        require_at_each_site(east, west, expected)
 
 
 @pytest.mark.full
-def test_programs_at_both_sites_lose_nothing_and_get_no_error(home: Path) -> None:
+def test_programs_at_both_sites_get_no_error_and_lose_nothing_in_a_switchover(home: Path) -> None:
     with two_sites(home) as (east, west), ThreadPoolExecutor(1) as threads:
         await_copy(east, west)
         tops = [east.mountpoint / "east", east.mount("far", url=west.url) / "west"]
@@ -94,9 +95,9 @@ def test_programs_at_both_sites_lose_nothing_and_get_no_error(home: Path) -> Non
             top.mkdir()
         for site in (west, east):
             switching = threads.submit(switch_to, site)
-            with open(tops[0] / "log", "ab", 0) as one, open(tops[1] / "log", "ab", 0) as other:
+            with open(tops[0] / "log", "ab", 0) as east_log, open(tops[1] / "log", "ab", 0) as west_log:
                 while not switching.done():
-                    for top, log in zip(tops, (one, other), strict=True):
+                    for top, log in zip(tops, (east_log, west_log), strict=True):
                         (top / str(count)).write_bytes(DATA[:9000])
                         log.write(DATA)
                     count += 1
@@ -106,13 +107,13 @@ def test_programs_at_both_sites_lose_nothing_and_get_no_error(home: Path) -> Non
         for top in (east.mountpoint / "east", east.mountpoint / "west"):
             assert [(top / str(number)).read_bytes() for number in range(count)] == [DATA[:9000]] * count
             assert (top / "log").read_bytes() == DATA * count
-        wanted = sums(east.mountpoint)
+        expected = sums(east.mountpoint)
         east.unmount("mnt")
-        require_at_each_site(east, west, wanted)
+        require_at_each_site(east, west, expected)
 
 
 @pytest.mark.full
-def test_a_mount_that_sleeps_through_the_swap_keeps_its_journal_and_its_uploads(home: Path) -> None:
+def test_a_mount_frozen_during_a_switchover_keeps_its_journal_and_uploads(home: Path) -> None:
     with two_sites(home) as (east, west), east.admin() as old, west.admin() as new:
         (steps := Switchover(old, new, DEADLINE_S)).check()
         (top := east.mountpoint / "leased").mkdir()
@@ -132,9 +133,7 @@ def test_a_mount_that_sleeps_through_the_swap_keeps_its_journal_and_its_uploads(
 
 
 @pytest.mark.full
-def test_a_writer_that_outlasts_the_wait_cannot_commit_what_only_the_former_store_has(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_late_writer_cannot_commit_blocks_that_only_the_former_store_has(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moving, "SETTLE_S", 0)
     monkeypatch.setattr(moving, "wait_for_mounts", lambda *_: None)
     with two_sites(home) as (east, west), east.admin() as old, west.admin() as new:
@@ -161,9 +160,9 @@ def test_the_former_store_keeps_the_data_of_backups_from_before_a_restore(home: 
         east.unmount("mnt")
         archive = old.backup_settings().archive
         (steps := Switchover(old, new, DEADLINE_S)).swap_roles()
-        said = keelfs("status", "--check", west.address, check=False)
-        assert "keelfs mirror switchover" in said.stdout + said.stderr
-        assert "promote" not in said.stdout + said.stderr
+        status = keelfs("status", "--check", west.address, check=False)
+        assert "keelfs mirror switchover" in status.stdout + status.stderr
+        assert "promote" not in status.stdout + status.stderr
         steps.run()
         assert (note := home / f"objects/test/shared/{archive}_7").exists()
         keelfs("backup", "delete", east.store, "--cluster", archive, "--yes")
@@ -175,13 +174,13 @@ class Killed(BaseException):
 
 
 @pytest.mark.full
-def test_the_command_and_a_server_die_after_each_change(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    call, survived = AdminClient._call, set()  # noqa: SLF001
+def test_a_switchover_resumes_after_a_crash_at_each_step(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    call, crashed_requests = AdminClient._call, set()  # noqa: SLF001
 
     def die_once(self: AdminClient, method: str, request: Any, **options: Any) -> Any:
         reply = call(self, method, request, **options)
-        if method in ("Mirror.HandOver", "SetBackups", "SetVolume") and str(request) not in survived:
-            survived.add(str(request))
+        if method in ("Mirror.HandOver", "SetBackups", "SetVolume") and str(request) not in crashed_requests:
+            crashed_requests.add(str(request))
             raise Killed
         return reply
 
@@ -197,22 +196,23 @@ def test_the_command_and_a_server_die_after_each_change(home: Path, monkeypatch:
         monkeypatch.setattr(AdminClient, "_call", die_once)
         monkeypatch.setattr(moving, "SETTLE_S", 0)
         for source, target in ((east, west), (west, east)):
-            survived.clear()
+            crashed_requests.clear()
             while not attempt(source, target):
-                victim = (east, west)[len(survived) % 2]  # so each step loses the source once, and the target once
+                # Each step kills the source in one direction, the target in the other.
+                victim = (east, west)[len(crashed_requests) % 2]
                 victim.server.kill()
                 victim.server.start()
                 (east.mountpoint / os.urandom(4).hex()).write_bytes(DATA)
                 with source.admin() as old:
                     assert old.mirror_status().is_mirror
-                said = keelfs("mirror", "status", target.address, check=False).stderr
-                assert ("switchover is unfinished" in said) == (len(survived) < 4)
-            assert len(survived) == 4
+                stderr = keelfs("mirror", "status", target.address, check=False).stderr
+                assert ("switchover is unfinished" in stderr) == (len(crashed_requests) < 4)
+            assert len(crashed_requests) == 4
             with target.admin() as new:
                 assert new.backup_settings().store == (vault if target is east else west.store)
-        wanted = sums(east.mountpoint)
+        expected = sums(east.mountpoint)
         east.unmount("mnt")
-        require_at_each_site(east, west, wanted)
+        require_at_each_site(east, west, expected)
 
 
 @pytest.mark.full
@@ -245,12 +245,12 @@ def test_a_demoted_source_keeps_its_store(home: Path) -> None:
             await_copy(old, new)
             keelfs("mirror", "promote", new.address, "--yes")
             (new.mount("mnt") / new.home.name).write_bytes(DATA)
-            wanted = sums(new.mountpoint)
+            expected = sums(new.mountpoint)
             new.unmount("mnt")
             keelfs("mirror", "demote", "--data", old.data(), "--name", "n1", "--listen", old.address)
             old.server.wait()
             old.server.start()
-        require_at_each_site(east, west, wanted)
+        require_at_each_site(east, west, expected)
         notes = [list(site.home.glob("objects/test/shared/*_*")) for site in (east, west)]
         assert list(map(len, notes)) == [1, 1], "a copy of the note of former backups would keep their data for ever"
 

@@ -1,4 +1,4 @@
-"""The backups of the chart's cluster: its Job and its pods' first step, with real servers and a stored Kubernetes API."""
+"""Backups of the Helm chart's cluster: its setup Job and its pods' init step, with real servers and a fake Kubernetes API."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KEY = bytes(range(32))
 
 
 class Chart:
-    """Plays the kubelet. The disk of pod N is home/N, and a Secret is mounted at home/NAME."""
+    """Simulates the kubelet. The disk of pod N is home/N, and a Secret is mounted at home/NAME."""
 
     def __init__(self, home: Path, api: StoredApi, replicas: int = 1, groups: int = 1) -> None:
         self.home, self.api, self.replicas, self.groups = home, api, replicas, groups
@@ -58,38 +58,40 @@ class Chart:
         return secret.values(self.api.objects["secrets", "keelfs", backups.SECRET])
 
     def node(self, number: int) -> NodeSettings:
-        at = [f"127.0.0.1:{self.ports[number] + offset}" for offset in range(3)]
+        endpoints = [f"127.0.0.1:{self.ports[number] + offset}" for offset in range(3)]
         names = ("listen", "admin", "peer", "advertise_client", "advertise_admin", "advertise_peer")
-        made = membership.settings_of(addresses.pod(number), "keelfs", self.home / addresses.NAME)
-        return replace(made, **dict(zip(names, at * 2, strict=True)))
+        settings = membership.settings_of(addresses.pod(number), "keelfs", self.home / addresses.NAME)
+        return replace(settings, **dict(zip(names, endpoints * 2, strict=True)))
 
     def join(self, number: int = 0) -> str:
-        """One attempt of the pod's first step."""
+        """Mount the Secrets, run the init step of pod `number` once, and return its message."""
         shutil.rmtree(self.home / backups.SECRET, ignore_errors=True)
-        for found in self.api.all("secrets"):
-            (place := self.home / found["metadata"]["name"]).mkdir(exist_ok=True)
-            for name, text in secret.values(found).items():
-                if not (place / name).exists():
-                    (place / name).write_text(text)
-                    (place / name).chmod(0o440)
+        for manifest in self.api.all("secrets"):
+            (directory := self.home / manifest["metadata"]["name"]).mkdir(exist_ok=True)
+            for name, text in secret.values(manifest).items():
+                if not (directory / name).exists():
+                    (directory / name).write_text(text)
+                    (directory / name).chmod(0o440)
         (self.home / str(number)).mkdir(exist_ok=True)
-        first = membership.First(bool(self.api.all("configmaps")), self.values, self.home / backups.SECRET / backups.KEY)
+        first = membership.FirstPodOptions(
+            bool(self.api.all("configmaps")), self.values, self.home / backups.SECRET / backups.KEY
+        )
         return membership.prepare(self.data(number), self.node(number), self.any_admin, self.tls, None if number else first)
 
     def data(self, number: int = 0) -> Path:
         return self.home / str(number) / "node"
 
     def start(self) -> str:
-        """All pods, and then the Job. Returns what the first pod has said."""
-        said = []
+        """Start all pods and then run the Job. Return the message of the first pod's init step."""
+        messages = []
         for number in range(self.replicas):
-            said.append(self.join(number))
+            messages.append(self.join(number))
             self.servers.append(Process(["server", "--data", self.data(number)], self.home / f"{number}.log"))
             self.servers[-1].start()
             with self.admin() as client:
                 joining.promote(client, addresses.pod(number), DEADLINE_S)
         self.job()
-        return said[0]
+        return messages[0]
 
     def job(self) -> None:
         settings = {"store": self.store, "backup_interval_s": 3600, "backup_count": 24}
@@ -114,26 +116,28 @@ class Chart:
         return str(refused.value)
 
     def take_ticket(self) -> None:
-        """Do what the first pod's log says."""
+        """Set `backup.restore` to the ticket that the first pod's error message advises."""
         self.values = replace(self.values, ticket=self.refusal().partition("  backup.restore=")[2].split()[0])
 
 
 @pytest.fixture
 def chart(home: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Chart]:
     with stored_api(home) as api:
-        made = Chart(home, api, *getattr(request, "param", ()))
+        deployment = Chart(home, api, *getattr(request, "param", ()))
         monkeypatch.setenv("KUBECONFIG", str(api.kubeconfig))
-        for name, path in {"CA": made.tls.ca, "CERT": made.tls.cert, "KEY": made.tls.key}.items():
+        for name, path in {"CA": deployment.tls.ca, "CERT": deployment.tls.cert, "KEY": deployment.tls.key}.items():
             monkeypatch.setenv(f"KEELFS_TLS_{name}", str(path))
-        monkeypatch.setattr(addresses, "any_admin", lambda _: made.any_admin)
+        monkeypatch.setattr(addresses, "any_admin", lambda _: deployment.any_admin)
         try:
-            yield made
+            yield deployment
         finally:
-            made.stop()
+            deployment.stop()
 
 
 @pytest.mark.full
-def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_setup_job_stores_the_key_in_a_secret_before_enabling_backups(
+    chart: Chart, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = AdminClient.set_backups
 
     def checked(client: AdminClient, store: str, key: bytes, **options: bool) -> Any:
@@ -143,13 +147,13 @@ def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: C
     monkeypatch.setattr(AdminClient, "set_backups", checked)
     assert "first node of a new cluster" in chart.start()
     with chart.admin() as client, contextlib.closing(open_store(chart.store)) as store:
-        first, kept = client.backup_settings(), chart.recovery_secret()
+        first, secret_values = client.backup_settings(), chart.recovery_secret()
         assert (first.store, getattr(ownership.read(store, "main"), "archive", "")) == (chart.store, first.archive)
         keelfs("status", "--check", f"127.0.0.1:{chart.ports[0]}")
 
         del chart.api.objects["secrets", "keelfs", backups.SECRET]
         chart.job()
-        assert (client.backup_settings(), chart.recovery_secret()) == (first, kept)
+        assert (client.backup_settings(), chart.recovery_secret()) == (first, secret_values)
 
         chart.put_secret(backups.SECRET, {backups.KEY: "a password"})
         with pytest.raises(ClientError, match=r"keelfs-recovery needs recovery\.key"):
@@ -166,7 +170,7 @@ def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: C
 
 
 @pytest.mark.parametrize("chart", [(1, 1), pytest.param((3, 2), marks=pytest.mark.full)], indirect=True, ids=str)
-def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_ticket_restores_the_cluster_only_once(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
     chart.start()
     with chart.admin() as client:
         await_nodes(client, DEADLINE_S, print)
@@ -176,9 +180,9 @@ def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.Mo
     chart.lose_disks()
     chart.take_ticket()
 
-    kept = chart.api.objects.pop(("secrets", "keelfs", backups.SECRET))
+    recovery_secret = chart.api.objects.pop(("secrets", "keelfs", backups.SECRET))
     assert "put your copy into the Secret keelfs-recovery" in chart.refusal()
-    chart.api.put(kept)
+    chart.api.put(recovery_secret)
     with monkeypatch.context() as patched:
         patched.setattr(cluster_restore, "_take_ownership", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -188,9 +192,9 @@ def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.Mo
         assert (client.backup_settings(), client.grants("csi").grants_json) == before
         assert client.volume("more").name == "more"
         await_nodes(client, DEADLINE_S, print)
-        voters = [sum(one.voter for one in group.members().members) for group in client.each_group().values()]
+        voters = [sum(member.voter for member in group.members().members) for group in client.each_group().values()]
         assert voters == [chart.replicas] * chart.groups
-        assert [one["data"]["id"] for one in chart.api.all("configmaps")] == [client.members().cluster_id]
+        assert [config_map["data"]["id"] for config_map in chart.api.all("configmaps")] == [client.members().cluster_id]
 
     chart.stop()
     assert "has its data" in chart.join()
@@ -198,10 +202,10 @@ def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.Mo
     assert "has been used" in chart.refusal()
 
 
-def test_the_first_pod_starts_no_cluster_unless_it_knows_that_there_are_no_backups(chart: Chart) -> None:
-    away, other = chart.home / "away", f"file://{chart.home}/other"
-    away.touch()
-    chart.values = backups.Values([f"file://{away}"])
+def test_the_first_pod_creates_a_cluster_only_if_no_backups_can_exist(chart: Chart) -> None:
+    broken_store, other = chart.home / "away", f"file://{chart.home}/other"
+    broken_store.touch()
+    chart.values = backups.Values([f"file://{broken_store}"])
     assert "cannot tell whether" in chart.refusal()
 
     chart.values = backups.Values([chart.store], "0123456789abcdef-1")

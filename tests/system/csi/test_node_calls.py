@@ -43,8 +43,8 @@ WRONG: Final[list[tuple[str, dict[str, Any], StatusCode]]] = [
         for option in ("suid", "ro,dev", "cache_dir=/etc", "squash=--insecure")
     ),
     *(
-        ("StageVolume", {"given": given}, INVALID)
-        for given in ({"path": "../x"}, {"path": "elsewhere"}, {"colour": "red"}, {"cache": "hostPath:/etc"})
+        ("StageVolume", {"given": parameters}, INVALID)
+        for parameters in ({"path": "../x"}, {"path": "elsewhere"}, {"colour": "red"}, {"cache": "hostPath:/etc"})
     ),
     ("StageVolume", {"secrets": {"servers": "x", "ca.crt": "x", "tls.crt": "x", "tls.key": "x"}}, INVALID),
     ("StageVolume", {"given": {"directory": "", "path": "foreign"}}, StatusCode.PERMISSION_DENIED),
@@ -61,8 +61,8 @@ WRONG: Final[list[tuple[str, dict[str, Any], StatusCode]]] = [
 
 @pytest.fixture(scope="module")
 def running(cluster: Cluster, module_home: Path) -> Iterator[Scene]:
-    with staging(cluster, module_home) as made:
-        yield made
+    with staging(cluster, module_home) as new_scene:
+        yield new_scene
 
 
 @pytest.fixture
@@ -72,26 +72,28 @@ def scene(running: Scene) -> Iterator[Scene]:
 
 
 @pytest.mark.full
-def test_the_node_describes_itself(scene: Scene) -> None:
+def test_the_node_plugin_reports_its_id_topology_and_capabilities(scene: Scene) -> None:
     info = scene.call("GetInfo")
     assert (info.node_id, dict(info.accessible_topology.segments)) == ("node1", {"zone": "north"})
-    assert {one.rpc.type for one in scene.call("GetCapabilities").capabilities} == {1, 2, 4, 5, 6}
+    assert {node_capability.rpc.type for node_capability in scene.call("GetCapabilities").capabilities} == {1, 2, 4, 5, 6}
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("method", "field"), [(method, field) for method, fields in REQUIRED.items() for field in fields])
-def test_a_missing_argument_is_refused(scene: Scene, method: str, field: str) -> None:
+def test_a_node_call_with_a_missing_argument_is_refused(scene: Scene, method: str, field: str) -> None:
     with refused(INVALID):
         scene.call(method, **{field: None})
 
 
 @pytest.mark.parametrize(("method", "fields", "code"), WRONG)
-def test_a_wrong_argument_is_refused(scene: Scene, method: str, fields: dict[str, Any], code: StatusCode) -> None:
+def test_a_node_call_with_an_invalid_argument_is_refused(
+    scene: Scene, method: str, fields: dict[str, Any], code: StatusCode
+) -> None:
     with refused(code):
         scene.call(method, **fields)
 
 
-def test_a_missing_directory_is_not_found(scene: Scene) -> None:
+def test_staging_a_missing_directory_returns_not_found(scene: Scene) -> None:
     with refused(StatusCode.NOT_FOUND, f"{scene.name}/nothing", "node-stage Secret"):
         scene.call("StageVolume", "nothing")
 
@@ -105,7 +107,7 @@ def test_a_path_below_a_junction_is_refused_with_the_volume_and_path_to_set(scen
 
 
 @pytest.mark.full
-def test_calls_that_are_repeated_at_once_take_effect_once(scene: Scene) -> None:
+def test_concurrent_duplicate_calls_take_effect_once(scene: Scene) -> None:
     for method, mounts in zip(CYCLE, (1, 2, 1, 0), strict=True):
         errors: list[Any] = [call.exception() for call in [scene.begin(method) for _ in range(8)]]
         assert None in errors
@@ -114,7 +116,7 @@ def test_calls_that_are_repeated_at_once_take_effect_once(scene: Scene) -> None:
         assert (len(scene.mounts()), len(scene.pods())) == (mounts, min(mounts, 1))
 
 
-def test_foreign_arguments_do_not_touch_a_published_volume(scene: Scene) -> None:
+def test_calls_with_conflicting_arguments_leave_a_published_volume_unchanged(scene: Scene) -> None:
     shared = {"mountSharing": "class"}
     target = scene.use("a", "p1", shared)
     scene.call("StageVolume", "b", "p1", shared)
@@ -156,7 +158,7 @@ def test_foreign_arguments_do_not_touch_a_published_volume(scene: Scene) -> None
 
 
 @pytest.mark.full
-def test_pods_get_a_volume_in_parallel_and_each_in_its_own_way(scene: Scene) -> None:
+def test_a_volume_is_published_to_pods_in_parallel_with_per_pod_options(scene: Scene) -> None:
     pods = [f"p{number}" for number in range(6)]
     scene.call("StageVolume", volume_capability=capability(mount_flags=["noexec,attr_cache=2s"]))
     calls = [scene.begin("PublishVolume", "a", pod, readonly=pod == "p0") for pod in pods]
@@ -196,16 +198,14 @@ def test_a_link_in_a_shared_mount_cannot_bind_the_nodes_files(scene: Scene) -> N
 
 
 @pytest.mark.full
-def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, budget: Budget) -> None:
-    """The moments vary. Whichever they hit, the repeated call must succeed."""
+def test_retried_calls_succeed_after_a_cancellation_or_a_driver_crash(scene: Scene, budget: Budget) -> None:
+    """Each call is interrupted at a random moment."""
     for seed in budget.seeds():
         rng = random.Random(seed)
         for method in CYCLE:
             call = scene.begin(method)
-            let_pass(
-                rng.choice((0.01, 0.05, 0.5) if "tage" in method else (0.005, 0.02, 0.05)) * rng.random(),
-                "the cancellation hits any step",
-            )
+            delays_s = (0.01, 0.05, 0.5) if method in ("StageVolume", "UnstageVolume") else (0.005, 0.02, 0.05)
+            let_pass(rng.choice(delays_s) * rng.random(), "the cancellation hits any step")
             call.cancel()
             if seed % 3 != 2:
                 scene.kill_driver()

@@ -29,17 +29,17 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def scene(cluster: Cluster, home: Path) -> Iterator[Scene]:
-    with staging(cluster, home) as made:
-        yield made
+    with staging(cluster, home) as new_scene:
+        yield new_scene
 
 
 def wait_for_one_pod(scene: Scene, image: str, but: str = "") -> str:
-    """The name of the pod with this image, once it serves and is alone."""
+    """Wait until the only mount pod has `image`, serves the mount and is not named `but`. Return its name."""
 
     def alone() -> list[str]:
         pods, status = scene.pods(), json.loads((scene.state() / "status.json").read_text())
-        found = [(pod["metadata"]["name"], pod["spec"]["containers"][0]["image"]) for pod in pods]
-        return [status["holder"]] if found == [(status["holder"], image)] and status["holder"] != but else []
+        pod_images = [(pod["metadata"]["name"], pod["spec"]["containers"][0]["image"]) for pod in pods]
+        return [status["holder"]] if pod_images == [(status["holder"], image)] and status["holder"] != but else []
 
     wait_for(alone, f"one pod with {image}", every_s=0.05)
     return alone()[0]
@@ -49,18 +49,18 @@ def token(scene: Scene) -> Token:
     return tokens.parse((scene.state() / "token").read_text())
 
 
-def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -> None:
+def test_an_open_file_survives_restarts_of_the_driver_and_the_mount_pod(scene: Scene) -> None:
     with (scene.use() / "log").open("wb", buffering=0) as log:
         first = wait_for_one_pod(scene, "keelfs:1")
         log.write(b"a")
         scene.kill_driver()
         log.write(b"b")
         scene.start()
-        scene.insist("PublishVolume")  # a driver that answers has the spare descriptor
+        scene.insist("PublishVolume")  # once the driver answers, it holds a spare FUSE descriptor
         scene.kill_pods()
         log.write(b"c")
         second = wait_for_one_pod(scene, "keelfs:1", but=first)
-        (scene.state() / "leaving").write_text(f"{second}\n")  # as the hook of a pod that is evicted
+        (scene.state() / "leaving").write_text(f"{second}\n")  # imitates the hook of an evicted pod
         wait_for_one_pod(scene, "keelfs:1", but=second)
         log.write(b"d")
     scene.kill_pods()  # the unmount waits for a pod that stores the takeover records
@@ -72,24 +72,24 @@ def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene)
     for name in ("read", "unread"):
         (scene.shared / "a" / name).write_text(name)
     scene.cluster.keelfs("snapshot", "create", scene.shared / "a", "s")
-    given = {"path": f"{scene.name}/a/.snapshots/s", "mountSharing": "class"}
+    parameters = {"path": f"{scene.name}/a/.snapshots/s", "mountSharing": "class"}
     read_only = {"volume_capability": capability(Mode.MULTI_NODE_READER_ONLY, volume_mount_group="7")}
-    first = scene.use("a", "p1", given, **read_only)
-    assert ((first / "read").read_text(), token(scene).limit.path.decode()) == ("read", given["path"])
+    first = scene.use("a", "p1", parameters, **read_only)
+    assert ((first / "read").read_text(), token(scene).limit.path.decode()) == ("read", parameters["path"])
     with pytest.raises(OSError, match="Read-only"):
         (first / "new").touch()
     scene.cluster.keelfs("file", "remove", scene.shared / "a")
     (scene.shared / "a").mkdir()  # a restored claim of the same name
     scene.kill_pods()  # the next pod must resume the session
     assert (first / "unread").read_text() == "unread"
-    assert sorted(os.listdir(scene.use("b", "p1", given, **read_only))) == ["read", "unread"]
+    assert sorted(os.listdir(scene.use("b", "p1", parameters, **read_only))) == ["read", "unread"]
     assert not scene.call("GetVolumeStats").volume_condition.abnormal
     scene.leave("a")
     scene.leave("b")
     scene.cluster.keelfs("snapshot", "delete", scene.shared / "a", "s")
 
 
-def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
+def test_the_node_plugin_warms_up_and_registers_passthrough_copies(scene: Scene) -> None:
     require_kernel()
     scene.kill_driver()
     scene.configure(cacheDirs=[str(scene.directory)])
@@ -97,8 +97,8 @@ def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene:
     data, options = os.urandom(2 * SIZE), capability()  # so large that the warm-up does not read it
     options.mount.mount_flags.append("passthrough=1GiB")
     (scene.shared / "a/model").write_bytes(data)
-    given = {"cache": f"hostPath:{scene.directory}", "cacheSize": "1Gi", "warmup": "/", "warmupSeconds": "600"}
-    model = scene.use(given=given, volume_capability=options) / "model"
+    parameters = {"cache": f"hostPath:{scene.directory}", "cacheSize": "1Gi", "warmup": "/", "warmupSeconds": "600"}
+    model = scene.use(given=parameters, volume_capability=options) / "model"
     assert (scene.state() / BROKER_SOCKET).is_socket()
     with model.open("rb") as file:
         assert file.read() == data
@@ -108,7 +108,7 @@ def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene:
     scene.leave()
 
 
-def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(scene: Scene) -> None:
+def test_a_failed_upgrade_keeps_the_old_pod_until_a_node_rule_fixes_the_image(scene: Scene) -> None:
     with (scene.use() / "log").open("wb", buffering=0) as log:
         scene.configure(MISSING_IMAGE)
         wait_for(lambda: "p1 MountUpgradeFailed" in scene.events() and "ErrImagePull" in scene.events())
@@ -121,7 +121,7 @@ def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(sc
     assert (scene.shared / "a/log").read_bytes() == b"ab"
 
 
-def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_containers(scene: Scene) -> None:
+def test_a_mount_that_lost_its_descriptor_is_recreated_in_running_containers(scene: Scene) -> None:
     target = scene.use()
     scene.call("PublishVolume", "a", "p2", readonly=True)
     (scene.shared / "a/note").write_text("hello\n")
@@ -140,7 +140,7 @@ def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_contai
     scene.leave("a", "p1", "p2")
 
 
-def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
+def test_the_node_plugin_cleans_up_stale_mounts_and_pods_after_a_reboot(scene: Scene) -> None:
     scene.use()
     scene.lose_power()
     (scene.plugin / "mounts/damaged").mkdir()
@@ -151,13 +151,12 @@ def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
     scene.insist("UnpublishVolume")
 
 
-def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
+def test_mount_tokens_have_least_privilege_and_are_renewed_from_the_secret(scene: Scene) -> None:
     scene.use(volume_capability=capability(Mode.MULTI_NODE_READER_ONLY))
     first = token(scene)
     assert (first.limit.path.decode(), first.limit.mode, first.label) == (f"{scene.name}/a", "read-only", "node1")
-    small = [
-        path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000
-    ]  # not the takeover records
+    # The size limit excludes the takeover records.
+    small = [path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000]
     assert not [path for path in small if b"PRIVATE" in path.read_bytes()]
     assert "eyJ" not in json.dumps(scene.pods())
 
@@ -178,29 +177,34 @@ def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
     scene.leave()
 
 
-def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_one(cluster: Cluster, home: Path) -> None:
-    old, new, url, given = "a1" * 32, "b2" * 32, cluster.url_of("vault"), {"volume": "vault", "directory": "", "path": ""}
+def test_a_volume_key_stays_in_memory_and_a_new_pod_gets_the_rotated_key(cluster: Cluster, home: Path) -> None:
+    old_key, new_key, url, parameters = (
+        "a1" * 32,
+        "b2" * 32,
+        cluster.url_of("vault"),
+        {"volume": "vault", "directory": "", "path": ""},
+    )
 
     def with_keys(*words: str, keys: str) -> None:
         keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
 
-    with_keys("format", url, "--store", cluster.store, keys=old)
+    with_keys("format", url, "--store", cluster.store, keys=old_key)
     with staging(cluster, home, maintenance_s=3600) as scene:
         cluster.keelfs("grant", "add", scene.name, url)
-        for more, where, why in (
-            ({}, given, "lacks the encrypted volume's key"),
-            ({VOLUME_KEY: new}, given, "lacks the encrypted volume's key"),
-            ({VOLUME_KEY: ""}, given, "wrong value for volume.key"),
-            ({VOLUME_KEY: old}, {}, "not encrypted"),
+        for extra_secrets, stage_parameters, message in (
+            ({}, parameters, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: new_key}, parameters, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: ""}, parameters, "wrong value for volume.key"),
+            ({VOLUME_KEY: old_key}, {}, "not encrypted"),
         ):
-            with refused(StatusCode.INVALID_ARGUMENT, why):
-                scene.call("StageVolume", "a", "p1", where, secrets=scene.secret | more)
-        scene.secret[VOLUME_KEY] = old
-        with (scene.use(given=given) / "log").open("w+b", buffering=0) as log:
+            with refused(StatusCode.INVALID_ARGUMENT, message):
+                scene.call("StageVolume", "a", "p1", stage_parameters, secrets=scene.secret | extra_secrets)
+        scene.secret[VOLUME_KEY] = old_key
+        with (scene.use(given=parameters) / "log").open("w+b", buffering=0) as log:
             log.write(b"a")
             os.fsync(log.fileno())
-            with_keys("volume", "key", "rotate", url, keys=f"{new}\n{old}")
-            scene.write("secret.json", scene.secret | {VOLUME_KEY: new})
+            with_keys("volume", "key", "rotate", url, keys=f"{new_key}\n{old_key}")
+            scene.write("secret.json", scene.secret | {VOLUME_KEY: new_key})
             scene.kill_pods()
             log.write(b"b")
             assert os.pread(log.fileno(), 9, 0) == b"ab"
@@ -210,11 +214,11 @@ def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_on
         assert (key.stat().st_uid, key.stat().st_mode & 0o077) == (pod["spec"]["securityContext"]["runAsUser"], 0)
         small = [path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000]
         others = [*small, *home.glob("*.log"), *home.glob("pods/*.json"), home / "events", scene.state().parent / "record.json"]
-        assert not [path for path in others for one in (old, new) if one.encode() in path.read_bytes()]
+        assert not [path for path in others for key_text in (old_key, new_key) if key_text.encode() in path.read_bytes()]
         scene.leave()
 
 
-def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(cluster: Cluster, home: Path) -> None:
+def test_a_mount_that_cannot_start_reports_why_and_is_removed_unless_retried(cluster: Cluster, home: Path) -> None:
     with staging(cluster, home, unclaimed_s=1) as scene:
         with refused(StatusCode.UNAVAILABLE, "ErrImagePull", "check mountImage"):
             scene.call("StageVolume", "a", "p1", {"mountImage": MISSING_IMAGE})
@@ -223,7 +227,7 @@ def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(clus
             scene.call("StageVolume", "b")
 
 
-def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home: Path) -> None:
+def test_a_frozen_mount_is_reported_as_abnormal_and_blocks_no_call(cluster: Cluster, home: Path) -> None:
     with staging(cluster, home, usage_s=0.5) as scene:
         scene.use()
         scene.call("PublishVolume", "a", "p2")
@@ -239,7 +243,7 @@ def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home:
 
 
 def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
-    scene.directory.chmod(0o755)  # the other user walks through it
+    scene.directory.chmod(0o755)  # the other user must be able to traverse it
     os.chown(scene.shared / "a", 500, 500)
     (scene.shared / "a").chmod(0o700)
     scene.grant(scene.name, "--as", "500:500", "--replace")

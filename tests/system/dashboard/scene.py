@@ -64,8 +64,8 @@ class Scene:
         self.cluster.keelfs("grant", "add", "node:far", self.cluster.address, "--role", "mirror")
         (home := self.cluster.home / "mirror").mkdir()
         mirror = self.stack.enter_context(Cluster(home))
-        where = ("--data", mirror.data(), "--name", "far", "--listen", mirror.address, "--certs", self.certs)
-        keelfs("mirror", "create", "--source", self.cluster.address, *where)
+        node_options = ("--data", mirror.data(), "--name", "far", "--listen", mirror.address, "--certs", self.certs)
+        keelfs("mirror", "create", "--source", self.cluster.address, *node_options)
         mirror.server.start()
         return mirror
 
@@ -109,8 +109,11 @@ def _allocate(path: Path, size_mib: int) -> None:
 
 
 def _store(path: Path) -> None:
-    """In another process. A child of this one would inherit the file, and its close would wait for the store, a thread here.
-    Python 3.11.2 runs no thread until a child has closed its descriptors."""
+    """Write and sync a file in a subprocess, to avoid a deadlock.
+
+    If this process had the file open, any new child would inherit it, and closing it would wait for the fake store, which is a
+    thread of this process. Python 3.11.2 runs no thread until the child has closed its descriptors.
+    """
     subprocess.run(["dd", "if=/dev/zero", f"of={path}", "bs=100000", "count=1", "conv=fsync", "status=none"], check=True)
 
 
@@ -121,7 +124,8 @@ def _repeated(step: Callable[[int], None]) -> Iterator[None]:
     def run() -> None:
         number = 0
         while not stop.wait(1):
-            step(number := number + 1)
+            number += 1
+            step(number)
 
     thread = threading.Thread(target=run)
     thread.start()

@@ -25,16 +25,16 @@ pytestmark = [pytest.mark.full, pytest.mark.needs("chromium")]
 LAPTOP, PHONE = {"width": 1366, "height": 657}, {"width": 360, "height": 740}
 HOSTILE = b'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\xe2\x80\xae\xff' + b"w" * 150
 HOSTILE_SHOWN = r'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\u202e\udcffwww'
-#: Pages look for news more often than they do for people.
-HURRY = "const later = setTimeout; window.setTimeout = (what, ms) => later(what, Math.min(ms, 700));"
+#: Makes pages poll for updates more often than they do in production.
+FAST_POLLING = "const later = setTimeout; window.setTimeout = (what, ms) => later(what, Math.min(ms, 700));"
 
 expect.set_options(timeout=DEADLINE_S * 1000)
 
 
 @pytest.fixture(scope="module")
 def scene(module_home):
-    with scenes.scene(module_home) as made:
-        yield made
+    with scenes.scene(module_home) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +45,9 @@ def browser(scene):
 
 @pytest.fixture(scope="module")
 def shared(browser):
-    """One tab for most tests, because a new one takes a while."""
+    """A tab that most tests share, because opening a new one is slow."""
     with browser.new_context() as context:
-        context.add_init_script(HURRY)
+        context.add_init_script(FAST_POLLING)
         context.set_default_timeout(DEADLINE_S * 1000)
         yield context.new_page()
 
@@ -57,7 +57,7 @@ class Tab:
         self.page, self.scene, self.origin = page, scene, origin or scene.served.origin
 
     def log_in(self, name):
-        """Without the form, which is faster."""
+        """Log in with a direct request, which is faster than using the form."""
         form = {"token": token_of(self.scene.certs, name, actions=True)}
         # The server may be closing the idle connection just now. A browser then tries again by itself.
         self.page.request.post(
@@ -96,39 +96,39 @@ class Tab:
     def menu(self):
         return self.page.get_by_role("navigation", name="Pages", exact=True).get_by_role("link").all_inner_texts()
 
-    def update(self):
-        """Until a live update has been shown."""
+    def wait_for_update(self):
+        """Wait until the page has shown a live update."""
         as_of = self.page.locator("#as-of")
         expect(as_of).not_to_have_text(as_of.inner_text())
 
 
 @pytest.fixture
 def tab(shared, scene):
-    """Fails a test in which a page logs an error, opens a dialog, or asks another origin for anything."""
-    troubles = []
+    """A tab that fails the test if a page logs an error, opens a dialog, or sends a request to another origin."""
+    problems = []
 
-    def logged(message):
+    def on_console(message):
         if message.type in ("error", "warning") and not re.match("Failed to load resource.* (40[03]|503) ", message.text):
-            troubles.append(message.text)
+            problems.append(message.text)
 
-    def asked(request):
-        if not request.url.startswith(f"{made.origin}/"):
-            troubles.append(request.url)
+    def on_request(request):
+        if not request.url.startswith(f"{watched_tab.origin}/"):
+            problems.append(request.url)
 
-    def happened(event):
-        troubles.append(event)
+    def on_unexpected_event(event):
+        problems.append(event)
 
-    listeners = {"console": logged, "request": asked, "pageerror": happened, "dialog": happened}
-    made = Tab(shared, scene)
+    listeners = {"console": on_console, "request": on_request, "pageerror": on_unexpected_event, "dialog": on_unexpected_event}
+    watched_tab = Tab(shared, scene)
     shared.set_viewport_size(LAPTOP)
     shared.emulate_media(color_scheme="light")
     for event, listener in listeners.items():
         shared.on(event, listener)
-    yield made
+    yield watched_tab
     for event, listener in listeners.items():
         shared.remove_listener(event, listener)
     shared.goto("about:blank")
-    assert not troubles
+    assert not problems
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def admin(tab):
     return tab.log_in("admin")
 
 
-def test_logging_in_leads_to_the_wanted_page_and_logging_out_ends_it(tab):
+def test_login_redirects_to_the_requested_page_and_logout_ends_the_login(tab):
     tab.open("/nodes")
     tab.page.get_by_label("Token").fill("nonsense")
     tab.press("Log in")
@@ -149,7 +149,7 @@ def test_logging_in_leads_to_the_wanted_page_and_logging_out_ends_it(tab):
     expect(tab.page).to_have_title("Log in · KeelFS")
 
 
-def test_the_map_and_its_table_lead_into_directories(admin):
+def test_the_space_map_and_its_table_link_to_subdirectories(admin):
     admin.open("/")
     admin.follow("Space")
     expect(admin.rows("Entries by size").first).to_contain_text(re.compile(r"datasets/.*14\.4 GiB", re.DOTALL))
@@ -164,7 +164,7 @@ def test_the_map_and_its_table_lead_into_directories(admin):
     admin.shows("archive.tar")
 
 
-def test_volumes_with_their_history_and_quotas(admin):
+def test_the_volume_page_shows_size_history_and_quotas(admin):
     admin.open("/volumes")
     expect(admin.row("Volumes", "file://")).to_contain_text("of 200 GiB")
     admin.follow("test")
@@ -173,7 +173,7 @@ def test_volumes_with_their_history_and_quotas(admin):
     expect(admin.page.get_by_role("img", name=re.compile("^Size over time: .* GiB at"))).to_be_visible()
 
 
-def test_sessions_are_searched_and_sorted_and_each_has_a_page(admin):
+def test_sessions_can_be_sorted_searched_and_opened(admin):
     admin.open("/sessions")
     expect(admin.rows("Sessions").first).to_contain_text(re.compile(rf"/slow.*store slow.*{__version__}", re.DOTALL))
     admin.follow("Mount")
@@ -187,7 +187,7 @@ def test_sessions_are_searched_and_sorted_and_each_has_a_page(admin):
     expect(admin.row("Operations", "fsync")).to_be_visible()
 
 
-def test_the_changelog_is_searched(admin):
+def test_the_changelog_can_be_searched_by_directory_and_text(admin):
     admin.open("/changelog")
     expect(admin.rows("Changes").filter(has_text=f"/{scenes.GROWING}/step-").first).to_be_visible()
     admin.page.get_by_label("Below the directory").fill("/home")
@@ -211,7 +211,7 @@ def test_a_tree_is_restored_from_the_trash(admin, scene):
     expect(admin.row("Removed files", "/old/")).to_have_count(0)
 
 
-def test_a_quota_is_set(admin):
+def test_the_quota_form_validates_and_sets_a_size_limit(admin):
     admin.open("/space?volume=test&path=home")
     admin.follow("Set quota: test:/home")
     admin.page.get_by_label("Size").fill("much")
@@ -223,7 +223,7 @@ def test_a_quota_is_set(admin):
     expect(admin.row("Quotas", "test:/home")).to_contain_text("of 70 GiB")
 
 
-def test_kubernetes_leads_from_a_problem_to_its_pods_and_follows_changes(admin, scene):
+def test_the_kubernetes_page_links_problems_to_pods_and_updates_live(admin, scene):
     admin.open("/kubernetes")
     problems = admin.page.get_by_role("list", name="Problems").get_by_role("listitem")
     expect(problems.first).to_contain_text("The node is not ready")
@@ -252,7 +252,7 @@ def test_kubernetes_leads_from_a_problem_to_its_pods_and_follows_changes(admin, 
     assert sorted(scene.kubernetes.lists.values()) == [1] * 7
 
 
-def test_an_operator_sees_no_names_and_makes_a_backup(tab):
+def test_an_operator_sees_no_file_names_but_can_start_a_backup(tab):
     tab.log_in("ops").open("/")
     assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Kubernetes", "Backups", "Mirrors"]
     expect(tab.rows("Fastest-growing directories").first).to_contain_text("test:inode ")
@@ -288,7 +288,7 @@ def test_a_tenant_sees_only_its_directory(tab):
     assert tab.open("/kubernetes").status == 403
 
 
-def test_hostile_names_are_only_text(admin, scene):
+def test_hostile_names_are_rendered_as_plain_text(admin, scene):
     top = os.fsencode(scene.fast) + b"/builds/" + HOSTILE
     os.makedirs(top + b"/inner")
     os.mkdir(top + b"/" + HOSTILE)
@@ -320,22 +320,22 @@ def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
     link.focus()
     position = page.evaluate("scrollY")
     with (scene.fast / "newcomer").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, 10_000 * scenes.MIB)  # takes the row that has the focus
+        os.posix_fallocate(file.fileno(), 0, 10_000 * scenes.MIB)  # sorts into the position of the focused row
     expect(admin.rows("Entries by size").nth(1)).to_contain_text("newcomer")
     expect(link).to_be_focused()
     expect(field).to_have_value("half-typ")
     assert page.evaluate("scrollY") == position > 0
     page.get_by_role("button", name="Pause updates").click()
     admin.follow("Nodes")
-    asked = []
-    page.on("request", lambda request: asked.append(request.resource_type))
+    resource_types = []
+    page.on("request", lambda request: resource_types.append(request.resource_type))
     page.evaluate("async () => { await refresh(); }")
-    assert "fetch" not in asked
+    assert "fetch" not in resource_types
     page.get_by_role("button", name="Resume updates").click()
-    admin.update()
+    admin.wait_for_update()
 
 
-def test_the_keyboard_is_enough(admin):
+def test_pages_can_be_navigated_with_the_keyboard_alone(admin):
     page, keys = admin.page, admin.page.keyboard
     admin.open("/backups")
     keys.press("Tab")
@@ -365,7 +365,7 @@ def test_pages_work_without_javascript(browser, scene):
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
 
 
-def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
+def test_the_mirrors_page_shows_the_status_at_both_source_and_mirror(admin, scene):
     admin.open("/mirrors")
     admin.shows("This cluster has no mirrors")
     mirror = scene.add_mirror()
@@ -382,18 +382,18 @@ def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
 
 @pytest.mark.parametrize("part", range(5))
 @pytest.mark.rotating(4)
-def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
+def test_every_page_supports_phones_screen_readers_and_dark_mode(admin, part):
     page, axe = admin.page, Axe()
     admin.open("/sessions")
     session = admin.rows("Sessions").first.get_by_role("link").get_attribute("href")
-    paths = [session if one.path == "/session" else f"{one.path}?volume=test" for one in PAGES]
+    paths = [session if listed_page.path == "/session" else f"{listed_page.path}?volume=test" for listed_page in PAGES]
     paths = [f"{path}&search=refused" if path.startswith("/kubernetes") else path for path in paths]  # fewer rows are faster
     for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test", "/login?code=used")[part::5]:
         page.set_viewport_size(LAPTOP)
         page.emulate_media(color_scheme="light")
         admin.open(path)
         page.evaluate("sessionStorage.setItem('paused', 'yes')")
-        assert not (found := axe.run(page)).violations_count, (path, found.generate_report())
+        assert not (audit := axe.run(page)).violations_count, (path, audit.generate_report())
         page.set_viewport_size(PHONE)
         page.emulate_media(color_scheme="dark")
         assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], path
@@ -402,7 +402,7 @@ def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
     page.evaluate("sessionStorage.clear()")
 
 
-def test_the_first_screen_says_what_is_wrong_slow_and_growing(admin, scene):
+def test_the_overview_shows_health_slow_mounts_and_growth_without_scrolling(admin, scene):
     admin.open("/")
     admin.shows(re.compile(r"The servers work, but there are \d+ warnings[^.]*\.\s+The node is not ready \(pod "))
     expect(admin.page.get_by_role("img", name=re.compile("^Operations per second: at most [0-9.]*[1-9]"))).to_be_visible()
@@ -420,14 +420,14 @@ def test_the_first_screen_says_what_is_wrong_slow_and_growing(admin, scene):
     expect(admin.row("Nodes", victim)).to_contain_text("does not answer")
 
 
-def test_the_leadership_is_transferred(admin, scene):
-    before = scene.cluster.leader()
-    heir = next(name for name, node in scene.cluster.nodes.items() if node.runs and name != before)
+def test_the_nodes_page_can_transfer_leadership(admin, scene):
+    old_leader = scene.cluster.leader()
+    successor = next(name for name, node in scene.cluster.nodes.items() if node.runs and name != old_leader)
     admin.open("/nodes")
-    admin.follow(f"Make leader: {heir}")
+    admin.follow(f"Make leader: {successor}")
     admin.press("Make leader")
     admin.follow("Continue")
-    expect(admin.row("Nodes", heir).locator(".badge")).to_have_text("leader")
+    expect(admin.row("Nodes", successor).locator(".badge")).to_have_text("leader")
 
 
 def test_the_overview_works_without_a_leader_and_without_any_node(admin, scene):
@@ -448,8 +448,8 @@ def test_the_overview_works_without_a_leader_and_without_any_node(admin, scene):
     expect(admin.row("Backups", "remote")).to_be_visible()
 
 
-def test_a_page_says_that_the_dashboard_has_gone(shared, scene):
+def test_an_open_page_warns_when_the_dashboard_has_stopped(shared, scene):
     tab = Tab(shared, scene).log_in("admin")
     tab.open("/")
-    scene.served.process.tell(signal.SIGTERM)
+    scene.served.process.send_signal(signal.SIGTERM)
     tab.shows("The dashboard does not answer, so this page is out of date.")

@@ -1,4 +1,4 @@
-"""The dashboard's defences, its place on the admin port, and its limits, without a browser."""
+"""The dashboard's security checks and limits, and serving it on the admin port. These tests use no browser."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FILES = 120
 
 
 async def make_and_remove(url):
-    """Files f0, f1... in the root; all but the first are removed again."""
+    """Create the files f0, f1, ... in the root, and then remove all but the first."""
     client = await connect(url)
     for number in range(FILES):
         await client.change(pb.Request(mknod=pb.MkNod(parent=client.root, name=b"f%d" % number, mode=stat.S_IFREG)))
@@ -60,7 +60,7 @@ def admin(served):
 
 @pytest.fixture(scope="module")
 def on_admin_port(cluster):
-    """Makes visitors of the server's own dashboard, which allows actions."""
+    """A factory for visitors of the server's built-in dashboard, which allows actions."""
     tls = ssl.create_default_context(cafile=CERTS / "ca.crt")
     tls.set_alpn_protocols(["h2", "http/1.1"])  # as a browser does
     origin = f"https://{cluster.place('n1').admin}"
@@ -70,7 +70,7 @@ def on_admin_port(cluster):
 
 @pytest.mark.full
 async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin):
-    """The column sorts by both kinds."""
+    """The error column is sorted by operation errors and store errors together, so it must show both."""
     client = await connect(cluster.url)
     try:
         await client.read(pb.Request(confirm=pb.Confirm()))
@@ -85,21 +85,21 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
 
 
 @pytest.mark.full
-async def test_only_a_hint_about_a_problem_is_a_warning_in_the_overview(home):
+async def test_the_overview_counts_a_hint_as_a_warning_only_if_it_is_a_problem(home):
     async def overview_after(report, text):
         loop, frame = asyncio.get_running_loop(), pb.ClientFrame(report=report.SerializeToString())
 
-        def shown():
+        def page_with_text():
             loop.call_soon_threadsafe(client.sender.send_frame, frame)  # the leader skips a report that comes too early
             return text in (page := visitor.get("/").text) and page
 
-        return await asyncio.to_thread(wait_for, shown, text, every_s=0.5)
+        return await asyncio.to_thread(wait_for, page_with_text, text, every_s=0.5)
 
-    with Cluster(home) as own:
-        await asyncio.to_thread(own.start)
-        client = await connect(own.url)
+    with Cluster(home) as own_cluster:
+        await asyncio.to_thread(own_cluster.start)
+        client = await connect(own_cluster.url)
         try:
-            with dashboard(home / "dashboard.log", own.address) as running:
+            with dashboard(home / "dashboard.log", own_cluster.address) as running:
                 visitor = Visitor(running.origin).log_in(token_of(CERTS, "admin"))
                 assert "Nothing is urgent" in await overview_after(MountReport(host="old", version="0.1"), "runs version 0.1")
                 assert "1 warning" in await overview_after(MountReport(host="old", cache_disks_out=1), "has taken out 1")
@@ -108,7 +108,7 @@ async def test_only_a_hint_about_a_problem_is_a_warning_in_the_overview(home):
 
 
 @pytest.mark.full
-def test_kubernetes_has_no_page_without_access_to_it(admin):
+def test_the_kubernetes_page_is_absent_without_kubernetes_access(admin):
     assert "Kubernetes" not in admin.get("/").text
     wait_for(lambda: "could not" not in admin.get("/").text, "all sources")
     assert admin.get("/kubernetes").status == 404
@@ -118,10 +118,10 @@ def test_kubernetes_has_no_page_without_access_to_it(admin):
 def test_the_overview_says_that_kubernetes_cannot_be_read(cluster, tmp_path):
     with (
         stored_api(tmp_path) as api,
-        dashboard(tmp_path / "log", cluster.address, "--kubernetes", kubeconfig=api.kubeconfig) as own,
+        dashboard(tmp_path / "log", cluster.address, "--kubernetes", kubeconfig=api.kubeconfig) as own_dashboard,
     ):
         api.refusal = 403
-        text = Visitor(own.origin).log_in(token_of(CERTS, "admin")).get("/").text
+        text = Visitor(own_dashboard.origin).log_in(token_of(CERTS, "admin")).get("/").text
     assert "The dashboard could not read Kubernetes." in text
     assert "warnings may be missing" in text
 
@@ -135,7 +135,7 @@ def test_nothing_is_shown_without_a_login(served):
     assert stranger.post(f"/backup?volume={VOLUME}", {}).status == 303
 
 
-def test_the_link_works_once_and_its_cookie_is_protected(served):
+def test_the_login_link_works_once_and_sets_a_protected_cookie(served):
     path, first = served.link.removeprefix(served.origin), Visitor(served.origin)
     assert re.fullmatch(r"keelfs\d+=[\w-]{43}; HttpOnly; Path=/; SameSite=lax", first.get(path).headers["Set-Cookie"])
     assert VOLUME in first.get("/volumes").text
@@ -153,23 +153,23 @@ def test_bad_tokens_are_refused(served, cluster, tmp_path):
         "has no grant": token_of(CERTS, "dash-stranger"),
         "too large": "x" * 40_000,
     }
-    for why, token in cases.items():
+    for reason, token in cases.items():
         reply = Visitor(served.origin).post("/login", {"token": token})
-        assert (reply.status, why in reply.text, reply.headers["Set-Cookie"]) == (403, True, None), reply.text
+        assert (reply.status, reason in reply.text, reply.headers["Set-Cookie"]) == (403, True, None), reply.text
 
 
-def test_a_login_leads_only_to_the_dashboards_own_pages(served, cluster):
+def test_login_redirects_only_within_the_dashboard(served, cluster):
     token = keelfs("token", "login", cluster.address).stdout
-    for wanted, led in {
+    for next_path, location in {
         "/trash%3Fvolume=a": "/trash?volume=a",
         "//evil.example": "/",
         "/%5Cevil": "/",
         "http://x": "/",
     }.items():
-        assert Visitor(served.origin).post(f"/login?next={wanted}", {"token": token}).headers["Location"] == led
+        assert Visitor(served.origin).post(f"/login?next={next_path}", {"token": token}).headers["Location"] == location
 
 
-def test_other_sites_get_nothing(admin):
+def test_requests_with_a_foreign_host_or_origin_are_refused(admin):
     assert admin.get("/volumes", Host="evil.example").status == 421
     assert [admin.get("/login", Host=name).status for name in ("localhost:1", "[::1]:1", "proxy.example")] == [200] * 3
     key = admin.form_key()
@@ -181,7 +181,7 @@ def test_other_sites_get_nothing(admin):
     assert admin.get("/volumes").status == 200
 
 
-def test_logging_out_ends_the_login_for_a_copy_of_the_cookie_too(admin):
+def test_logout_also_invalidates_copies_of_the_cookie(admin):
     cookie = admin.cookie
     assert admin.post("/logout", {"key": admin.form_key()}).status == 303
     assert admin.get("/volumes", Cookie=cookie).status == 303
@@ -198,16 +198,18 @@ def test_a_revocation_ends_a_login(served, cluster):
 def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, cluster, on_admin_port):
     path = f"/quota?volume={VOLUME}"
     assert "keelfs cluster dashboard --allow-actions" in admin.post(path, {"key": admin.form_key(), "inodes": "1M"}).text
-    looks = on_admin_port().log_in(token_of(CERTS, "admin"))
-    assert "keelfs token login --allow-actions" in looks.post(path, {"key": looks.form_key(), "inodes": "1M"}).text
+    viewer = on_admin_port().log_in(token_of(CERTS, "admin"))
+    assert "keelfs token login --allow-actions" in viewer.post(path, {"key": viewer.form_key(), "inodes": "1M"}).text
     cluster.keelfs("grant", "add", "dash-ops", cluster.address, "--role", "operator")
     operator = on_admin_port().log_in(token_of(CERTS, "dash-ops", actions=True))
     assert "only the role operator" in operator.post(path, {"key": operator.form_key(), "inodes": "1M"}).text
-    acts = on_admin_port().log_in(token_of(CERTS, "admin", actions=True))
-    assert acts.post(path, {"key": operator.form_key(), "inodes": "1M"}).status == 403
+    acting_admin = on_admin_port().log_in(token_of(CERTS, "admin", actions=True))
+    assert acting_admin.post(path, {"key": operator.form_key(), "inodes": "1M"}).status == 403
     with cluster.admin() as client:
         assert not list(client.quotas(VOLUME))
-    assert "allows any size and 1,000,000 inodes" in acts.post(path, {"key": acts.form_key(), "inodes": "1M"}).text
+    assert (
+        "allows any size and 1,000,000 inodes" in acting_admin.post(path, {"key": acting_admin.form_key(), "inodes": "1M"}).text
+    )
     assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
 
@@ -219,24 +221,24 @@ def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_p
             await client.change(pb.Request(rmdir=pb.RmDir(parent=client.root, name=instead_of)))
         await client.close()
 
-    visitor, where = on_admin_port().log_in(token_of(CERTS, "admin", actions=True)), f"?volume={VOLUME}&path=a%20b"
+    visitor, query = on_admin_port().log_in(token_of(CERTS, "admin", actions=True)), f"?volume={VOLUME}&path=a%20b"
     form = {"key": visitor.form_key(), "name": "<v1>"}
-    assert f"no directory {VOLUME}:/a b" in visitor.get(f"/snapshots{where}").text
+    assert f"no directory {VOLUME}:/a b" in visitor.get(f"/snapshots{query}").text
     asyncio.run(mkdir(cluster.url, b"a b"))
     asyncio.run(mkdir(f"{cluster.url}/a b", b"earlier"))
-    assert "is created" in visitor.post(f"/create-snapshot{where}", form).text
+    assert "is created" in visitor.post(f"/create-snapshot{query}", form).text
     asyncio.run(mkdir(f"{cluster.url}/a b", b"later", instead_of=b"earlier"))
-    page = visitor.get(f"/snapshots{where}&old=%3Cv1%3E")
+    page = visitor.get(f"/snapshots{query}&old=%3Cv1%3E")
     assert "later/ added" in page.text
     assert "<v1>" not in page.body
     links = {name: html.unescape(link) for link, name in re.findall(r'href="(/(\w+)-snapshot[^"]*)"', page.body)}
     assert "1 restored and 1 removed" in visitor.post(links["restore"], form).text
     assert "is deleted" in visitor.post(links["delete"], form).text
-    text = visitor.get(f"/snapshots{where}").text
+    text = visitor.get(f"/snapshots{query}").text
     assert ("<v1>" in text, "before-restore-" in text) == (False, True)
 
 
-def test_odd_parameters_are_no_defects(admin):
+def test_malformed_query_parameters_cause_no_server_error(admin):
     names = ("volume", "path", "search", "sort", "page", "id", "start", "before", "span", "old", "%ff", "where")
     for page in PAGES:
         for value in ("%ff%00<b>", "9" * 19, "9" * 3000):
@@ -254,20 +256,20 @@ def all_pages(visitor, path):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("path", "pattern"), [("/trash", r"/f(\d+) 20"), ("/changelog?search=UNLINK", r"/f(\d+) unlink")])
-def test_pages_of_a_list_have_every_row_once_and_the_newest_first(admin, path, pattern):
-    found = [int(number) for text in all_pages(admin, path) for number in re.findall(pattern, text)]
-    assert found == list(range(FILES - 1, 0, -1))
+def test_pagination_lists_every_row_once_newest_first(admin, path, pattern):
+    numbers = [int(number) for text in all_pages(admin, path) for number in re.findall(pattern, text)]
+    assert numbers == list(range(FILES - 1, 0, -1))
 
 
 @pytest.mark.full
-def test_the_admin_port_knows_the_address_of_a_browser(cluster, on_admin_port):
+def test_login_on_the_admin_port_enforces_the_network_of_a_grant(cluster, on_admin_port):
     for name, network, status in (("dash-near", "127.0.0.0/8", 303), ("dash-far", "10.0.0.0/8", 403)):
         cluster.keelfs("grant", "add", name, cluster.address, "--role", "operator", "--from", network)
         reply = on_admin_port().post("/login", {"token": token_of(CERTS, name)})
         assert (reply.status, "Secure" in reply.headers.get("Set-Cookie", "")) == (status, status == 303)
 
 
-def test_grpc_still_needs_credentials(cluster, on_admin_port):
+def test_grpc_needs_credentials_even_if_the_admin_port_serves_the_dashboard(cluster, on_admin_port):
     address = cluster.place("n1").admin
     with grpc.secure_channel(address, grpc.ssl_channel_credentials((CERTS / "ca.crt").read_bytes())) as channel:
         with pytest.raises(grpc.RpcError) as refused:
@@ -277,7 +279,7 @@ def test_grpc_still_needs_credentials(cluster, on_admin_port):
 
 
 def children(pid):
-    return [int(one) for task in Path(f"/proc/{pid}/task").iterdir() for one in (task / "children").read_text().split()]
+    return [int(child) for task in Path(f"/proc/{pid}/task").iterdir() for child in (task / "children").read_text().split()]
 
 
 @pytest.mark.full
@@ -290,7 +292,7 @@ def test_a_dashboard_refuses_to_start_unsafely(cluster):
 
 
 @pytest.mark.full
-def test_https_on_a_port_of_its_own(cluster):
+def test_a_standalone_dashboard_serves_https_with_secure_cookies(cluster):
     files = ("--https-cert", CERTS / "server.crt", "--https-key", CERTS / "server.key")
     with dashboard(cluster.home / "https.log", cluster.address, *files) as served:
         visitor = Visitor(served.origin, ssl.create_default_context(cafile=CERTS / "ca.crt"))
@@ -298,7 +300,7 @@ def test_https_on_a_port_of_its_own(cluster):
 
 
 @pytest.mark.full
-def test_without_tls_there_is_no_login_and_the_dashboard_ends_with_its_server(home):
+def test_an_insecure_dashboard_needs_no_login_and_exits_with_its_server(home):
     with Cluster(home, options=["--insecure", "--dashboard"]) as plain:
         plain.start()
         visitor = Visitor(f"http://{plain.place('n1').admin}")
@@ -307,7 +309,7 @@ def test_without_tls_there_is_no_login_and_the_dashboard_ends_with_its_server(ho
         assert visitor.get("/", Host="evil.example").status == 421
         assert visitor.get(f"/backup?volume={VOLUME}").status == 403
         [child] = children(plain.server.pid)
-        ended = os.pidfd_open(child)
+        pidfd = os.pidfd_open(child)
         plain.server.kill()
-        assert select.select([ended], [], [], DEADLINE_S)[0]
-        os.close(ended)
+        assert select.select([pidfd], [], [], DEADLINE_S)[0]
+        os.close(pidfd)

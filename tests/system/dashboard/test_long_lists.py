@@ -11,7 +11,7 @@ import pytest
 
 from bench.sessions.reports import host_of
 from keelfs.admin.volume.trash_view import WholeTrash
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.config import own_certificates
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.activity_pb2 import MountsRequest
@@ -26,19 +26,21 @@ SESSIONS = 150
 IN_FLIGHT = 100
 
 
-async def each_file(url, request_of):
-    """A request for each file of /flat, which is made if it is missing."""
+async def change_each_file(url, request_of):
+    """Send `request_of(parent, name)` for each file of /flat. Before creating files, create that directory."""
     client = await connect(url, "maker")
     if request_of is creation:
         await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=b"flat", mode=0o755)))
     parent = await asyncio.to_thread(directory_of, url)
     for start in range(0, FILES, IN_FLIGHT):
-        await asyncio.gather(*[client.change(request_of(parent, b"f%07d" % one)) for one in range(start, start + IN_FLIGHT)])
+        await asyncio.gather(
+            *[client.change(request_of(parent, b"f%07d" % number)) for number in range(start, start + IN_FLIGHT)]
+        )
     await client.close()
 
 
 def directory_of(url):
-    with asked(url, "") as client:
+    with cluster_client(url, "") as client:
         return WholeTrash(client, VOLUME).directory(b"flat")
 
 
@@ -51,7 +53,7 @@ def removal(parent, name):
 
 
 def require_texts(served, expected):
-    """Wait until each page shows its text. A page may lack answers for which a busy leader takes too long."""
+    """Wait until each page shows its expected text. A page can be incomplete at first if a busy leader answers too late."""
     visitor = Visitor(served.origin).log_in(token_of(own_certificates.authority(), "admin"))
 
     def shows(path, text):
@@ -69,7 +71,7 @@ def test_every_page_works_with_long_lists(home, monkeypatch):
     slowest = host_of(SESSIONS - 1)
     with Cluster(home, options=("--session-ttl", "300s", "--rehearsal-interval", "0")) as cluster:
         cluster.start("--trash-days", 1)
-        asyncio.run(each_file(cluster.url, creation))
+        asyncio.run(change_each_file(cluster.url, creation))
         cluster.keelfs("quota", "set", f"{cluster.url}/flat", "--inodes", 2 * FILES)
         with dashboard(home / "dashboard.log", cluster.address) as served:
             with many_sessions(cluster.url, SESSIONS):
@@ -93,7 +95,7 @@ def test_every_page_works_with_long_lists(home, monkeypatch):
                     "/changelog?search=nowhere": "Older",
                 }
                 require_texts(served, pages)
-            asyncio.run(each_file(cluster.url, removal))
+            asyncio.run(change_each_file(cluster.url, removal))
             last = f"/flat/f{FILES - 1:07d}"
             pages = {
                 "/changelog?search=unlink": last,  # first, before other entries push it out of the short search

@@ -15,5 +15,5 @@ collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else ["test_distrib
 
 @pytest.fixture(scope="module")
 def team(module_home: Path) -> Iterator[Team]:
-    with running(module_home) as made:
-        yield made
+    with running(module_home) as running_team:
+        yield running_team

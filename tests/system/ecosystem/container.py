@@ -1,4 +1,4 @@
-"""A cluster as a team meets it, and the container in which the team's programs run.
+"""A cluster set up for one team, and the container in which the team's programs run.
 
 The cluster has three nodes with TLS and an S3 store. The team has a certificate and a grant for one directory. Its container
 has its own root, mounts and processes, and no /dev/fuse. Programs run there as an ordinary user without capabilities.
@@ -48,7 +48,10 @@ exec chroot . setpriv --reuid {uid} --regid {uid} --clear-groups --bounding-set 
 
 
 class Team:
-    """`url`: of its directory. `mounted`: the same directory on an administrator's mount."""
+    """A team with a grant for one directory.
+
+    `url` is the directory's URL, and `mounted` is its path on an administrator's mount.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -66,7 +69,7 @@ class Team:
             os.chown(path, UID, UID)
 
     def in_container(self, *arguments: object) -> str:
-        """Run Python; its output."""
+        """Run Python in the container, and return its output."""
         python = Path(PYTHON)
         shared = (*_SYSTEM, python.resolve().parents[1], python.parents[1], *(ROOT / name for name in _CODE), self.home)
         script = _ENTER.format(shared=shlex.join(map(str, dict.fromkeys(map(Path, shared)))), uid=UID)
@@ -76,11 +79,11 @@ class Team:
         return _run([*_UNSHARE, "sh", "-ec", script, "sh", PYTHON, *arguments], env)
 
     def on_host(self, *arguments: object) -> str:
-        """The same as root, beside the mount and without credentials."""
+        """Run Python on the host as root, with access to the mount but without credentials. Return its output."""
         return _run([PYTHON, *arguments], {"HOME": str(self.cluster.home)})
 
     def exchange(self, *libraries: str) -> None:
-        """Each side reads what the other has just written, and gets the same values."""
+        """Assert that the host and the container each read the values that the other has just written."""
         program = ("-m", "tests.system.ecosystem.programs", ",".join(libraries))
         expected = [summary(VALUES)] * len(libraries)
         self.on_host(*program, f"write={self.mounted}/a")
@@ -89,16 +92,16 @@ class Team:
 
     def follow_guide(self, kind: str) -> None:
         """Run the guide's blocks that begin with ```python KIND, as one program."""
-        place = re.sub("keel://|,[^/]*", "", self.url)  # one node, as there
+        place = re.sub("keel://|,[^/]*", "", self.url)  # only one node's address, as in the guide
         follow(blocks_of(GUIDE, kind), partial(self.in_container, "-c"), {_GUIDE_PLACE: place})
 
 
 def _run(command: list[object], env: dict[str, str]) -> str:
     env = {**SUITE_SETTINGS, **env, "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
-    done = subprocess.run(list(map(str, command)), env=env, capture_output=True, text=True, check=False, umask=0o022)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "Traceback" not in done.stderr, done.stderr
-    return done.stdout
+    process = subprocess.run(list(map(str, command)), env=env, capture_output=True, text=True, check=False, umask=0o022)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "Traceback" not in process.stderr, process.stderr
+    return process.stdout
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""What users do with each library: `python -m tests.system.ecosystem.programs LIBRARY[,...] write=PLACE read=PLACE ...`.
+"""Typical uses of each library: `python -m tests.system.ecosystem.programs LIBRARY[,...] write=PLACE read=PLACE ...`.
 
 A place is a URL, or a path on a mount; each library gets a directory in it. Each read prints a summary of all values.
 Libraries are imported where they are used, because `make test` has only some of them.
@@ -93,10 +93,10 @@ def write_pandas(place: str) -> None:
 def read_pandas(place: str) -> Any:
     import pandas as pd
 
-    one = pd.read_parquet(f"{place}/one.parquet")
-    pd.testing.assert_frame_equal(one, pd.read_csv(f"{place}/one.csv.gz", float_precision="round_trip"), check_exact=True)
-    assert pd.read_parquet(f"{place}/parts").sort_values("id").values.tolist() == one.values.tolist()
-    return one["value"]
+    frame = pd.read_parquet(f"{place}/one.parquet")
+    pd.testing.assert_frame_equal(frame, pd.read_csv(f"{place}/one.csv.gz", float_precision="round_trip"), check_exact=True)
+    assert pd.read_parquet(f"{place}/parts").sort_values("id").values.tolist() == frame.values.tolist()
+    return frame["value"]
 
 
 def write_polars(place: str) -> None:
@@ -114,11 +114,11 @@ def read_polars(place: str) -> Any:
     import pyarrow.dataset as ds
 
     at_one_node = re.sub(",[^/]*", "", place)
-    one = pl.read_parquet(f"{at_one_node}/parts/one.parquet", use_pyarrow=is_url(place))
+    frame = pl.read_parquet(f"{at_one_node}/parts/one.parquet", use_pyarrow=is_url(place))
     with fsspec.open(f"{place}/one.csv") as file:
-        assert pl.read_csv(file).equals(one)
-    assert pl.scan_pyarrow_dataset(ds.dataset(for_arrow(f"{place}/parts"))).filter(pl.col("id") < 9).collect().equals(one[:9])
-    return one["value"]
+        assert pl.read_csv(file).equals(frame)
+    assert pl.scan_pyarrow_dataset(ds.dataset(for_arrow(f"{place}/parts"))).filter(pl.col("id") < 9).collect().equals(frame[:9])
+    return frame["value"]
 
 
 def write_zarr(place: str) -> None:
@@ -210,7 +210,8 @@ PROGRAMS: Final = {
 
 def main(libraries: str, *steps: str) -> None:
     for library, step in itertools.product(libraries.split(","), steps):
-        (write, read), (verb, _, top) = PROGRAMS[library], step.partition("=")
+        write, read = PROGRAMS[library]
+        verb, _, top = step.partition("=")
         place = f"{top}/{library}"
         if verb == "write":
             fsspec.url_to_fs(place)[0].makedirs(place)

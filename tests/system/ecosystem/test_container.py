@@ -34,7 +34,7 @@ def refusals(team):
 
 @contextlib.contextmanager
 def no_refusal(team):
-    """Another test with the same cluster is refused on purpose."""
+    """Assert that the block logs no new refusal. The log may hold earlier ones, which another test provokes on purpose."""
     before = refusals(team)
     yield
     assert refusals(team) == before, "a false alarm in the audit"
@@ -46,15 +46,15 @@ def test_pyarrow_and_safetensors_agree_with_a_mount(team):
 
 
 @pytest.mark.examples(page=GUIDE)
-def test_the_guide_works(team):
+def test_the_examples_of_the_fsspec_guide_run(team):
     with no_refusal(team):
         team.follow_guide("run")
 
 
 def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(team):
     (team.mounted.parent / "secret").write_text("of another team")
-    said = team.in_container("-c", _PROBE, team.url, team.mounted)
-    assert said.splitlines() == [f"{UID} 1 0 False False", *["True"] * 4]
+    output = team.in_container("-c", _PROBE, team.url, team.mounted)
+    assert output.splitlines() == [f"{UID} 1 0 False False", *["True"] * 4]
     assert (team.mounted / "new/probe").stat().st_uid == UID
     wait_for(lambda: refusals(team), "a refusal in the log")
 

@@ -25,8 +25,8 @@ def test_a_distributed_checkpoint_loads_on_other_mounts_than_it_was_saved_on(hom
 
         command = [PYTHON, Path(__file__).with_name("checkpoint_job.py"), home / "rendezvous", *mounts]
         environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
-        assert done.returncode == 0, done.stderr
-        assert sorted(done.stdout.splitlines()) == [f"rank {rank} agrees" for rank in range(RANKS)]
+        assert process.returncode == 0, process.stderr
+        assert sorted(process.stdout.splitlines()) == [f"rank {rank} agrees" for rank in range(RANKS)]
         assert [len(list(mount.glob("checkpoint/*.distcp"))) for mount in mounts] == [RANKS] * RANKS

@@ -48,7 +48,7 @@ def top(cluster, here):
 
 
 @pytest.mark.sampled(3)
-class TestAbstract(abstract.AbstractFixtures, *(one for name, one in vars(abstract).items() if name.endswith("Tests"))):
+class TestAbstract(abstract.AbstractFixtures, *(suite for name, suite in vars(abstract).items() if name.endswith("Tests"))):
     @pytest.fixture
     def fs(self, keel):
         return keel
@@ -59,12 +59,15 @@ class TestAbstract(abstract.AbstractFixtures, *(one for name, one in vars(abstra
 
     @pytest.fixture
     def local_fs(self):
-        """fsspec's own is a class-scoped method, which pytest warns of."""
+        """Replace fsspec's fixture, which is a class-scoped method and so causes a pytest warning."""
         return fsspec.filesystem("file", auto_mkdir=True)
 
 
 def blocks(cluster):
-    """One for each LARGE. Other objects may be packs, which the mount uploads in the background."""
+    """Return the objects that hold a full block; each copy of LARGE has one.
+
+    Other objects are ignored because they may be packs, which the mount uploads in the background.
+    """
     return cluster.objects(f"*_{4 << 20}")
 
 
@@ -74,7 +77,7 @@ def names(folder):
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["a b", "50%", "x=%2F", "a#b", "é", os.fsdecode(b"\xff")])
-def test_a_name_is_literal_and_survives_each_round_trip(keel, top, here, name):
+def test_special_characters_in_names_are_literal_and_survive_round_trips(keel, top, here, name):
     with fsspec.open(f"keel://{top}/{name}/{name}", "w") as file:
         file.write("text")
     assert (here / name / name).read_text() == "text"
@@ -95,7 +98,7 @@ def test_arrow_does_not_mistake_a_host_name_for_a_scheme(top, cluster):
 
 
 @pytest.mark.full
-def test_each_side_sees_the_changes_of_the_other_at_once(keel, top, here):
+def test_fsspec_and_a_mount_see_each_others_changes_immediately(keel, top, here):
     tags = set()
     for number in range(10):
         data = bytes([number]) * 5000
@@ -120,14 +123,14 @@ def test_info_and_listings_agree_with_the_mount(keel, top, here):
     assert (info["size"], info["mtime"], info["mode"], info["ino"]) == (5, stat.st_mtime, stat.st_mode, stat.st_ino)
     assert keel.modified(f"{top}/dir/file").timestamp() == pytest.approx(stat.st_mtime, abs=1e-3)
     assert keel.ls(f"{top}/dir") == keel.ls(f"{top}/dir/file") == [info]
-    found = {path.removeprefix(top): one["type"] for path, one in keel.find(top, detail=True).items()}
-    assert found == {"/broken": "link", "/dir/file": "file", "/loop": "link", "/to-file": "file"}
+    types = {path.removeprefix(top): entry["type"] for path, entry in keel.find(top, detail=True).items()}
+    assert types == {"/broken": "link", "/dir/file": "file", "/loop": "link", "/to-file": "file"}
     assert keel.isdir(f"{top}/loop")
     keel.rm(f"{top}/loop", recursive=True)
     assert names(here) == ["broken", "dir", "dir/file", "to-file"]
 
 
-def test_ranges_are_slices(keel, top):
+def test_cat_ranges_treats_offsets_like_python_slices(keel, top):
     keel.pipe({f"{top}/large": LARGE, f"{top}/empty": b""})
     edges = [None, 0, 7, -7, 4 << 20, 1 << 40, -(1 << 40)]
     starts, ends = map(list, zip(*itertools.product(edges, edges), strict=True))
@@ -140,7 +143,7 @@ def test_ranges_are_slices(keel, top):
         keel.cat_ranges([f"{top}/missing"], 0, 9, on_error="raise")
 
 
-def test_files_behave_as_pythons_own(keel, top, here):
+def test_open_files_behave_like_python_file_objects(keel, top, here):
     with keel.open(f"{top}/file", "w") as file:
         file.write("one\n")
     with keel.open(f"{top}/file", "ab") as file:
@@ -180,7 +183,7 @@ def test_files_behave_as_pythons_own(keel, top, here):
         ("info", ["../../no-volume/file"], errno.ENOENT),
     ],
 )
-def test_an_error_is_that_of_a_mount_and_changes_nothing(keel, top, here, call, paths, number):
+def test_a_failed_call_raises_the_same_errno_as_a_mount_and_changes_nothing(keel, top, here, call, paths, number):
     keel.pipe(f"{top}/dir/file", b"kept")
     with pytest.raises(OSError, match=paths[0].lstrip("./")) as raised:
         getattr(keel, call)(*(f"{top}/{path}" for path in paths))
@@ -188,7 +191,7 @@ def test_an_error_is_that_of_a_mount_and_changes_nothing(keel, top, here, call, 
     assert (names(here), (here / "dir/file").read_bytes()) == (["dir", "dir/file"], b"kept")
 
 
-def test_a_misspelled_option_is_refused_and_those_of_libraries_are_not():
+def test_misspelled_options_are_refused_but_library_options_are_accepted():
     with pytest.raises(ValueError, match="did you mean read_only"):
         fsspec.filesystem("keel", readonly=True)
     with pytest.raises(ValueError, match="use token_file"):
@@ -241,7 +244,7 @@ def test_a_move_removes_only_what_it_has_copied(keel, top, here, source, target,
 
 
 def write_all(fs, top):
-    """In each way that a transaction defers."""
+    """Write a file with each kind of call that a transaction defers."""
     with fs.open(f"{top}/old", "wb") as file:
         file.write(LARGE)
     with fsspec.open(f"keel://{top}/text.gz", "wt", compression="infer") as file:
@@ -279,7 +282,7 @@ def test_an_aborted_transaction_leaves_nothing(keel, top, here, cluster):
 
 
 async def test_a_call_that_outlasts_its_transaction_leaves_nothing(keel, top, here):
-    """As after Ctrl-C, when fsspec's thread goes on."""
+    """This happens after Ctrl-C, because fsspec's I/O thread keeps running."""
     transaction = keel.start_transaction()
     call = asyncio.create_task(keel._pipe({f"{top}/a": b"", f"{top}/b": b""}))  # noqa: SLF001
     await asyncio.sleep(0)
@@ -289,7 +292,7 @@ async def test_a_call_that_outlasts_its_transaction_leaves_nothing(keel, top, he
     assert names(here) == []
 
 
-def test_a_commit_does_not_replace_a_file_that_was_to_be_created(keel, top, here):
+def test_committing_an_exclusive_create_fails_if_the_file_now_exists(keel, top, here):
     keel.start_transaction()
     with keel.open(f"{top}/lock", "xb") as file:
         file.write(b"second")
@@ -305,17 +308,17 @@ def test_a_transaction_refuses_to_change_a_file_in_place(keel, top):
 
 
 @pytest.mark.full
-async def test_of_many_concurrent_creators_one_wins(keel, top, here):
+async def test_exactly_one_of_many_concurrent_exclusive_creates_succeeds(keel, top, here):
     fs = fsspec.filesystem("keel", asynchronous=True)
-    tries = [fs._pipe_file(f"{top}/a/b/lock", bytes([at]), mode="create") for at in range(16)]  # noqa: SLF001
-    results = await asyncio.gather(*tries, return_exceptions=True)
-    assert sorted(type(one).__name__ for one in results) == [*["FileExistsError"] * 15, "NoneType"]
+    attempts = [fs._pipe_file(f"{top}/a/b/lock", bytes([number]), mode="create") for number in range(16)]  # noqa: SLF001
+    results = await asyncio.gather(*attempts, return_exceptions=True)
+    assert sorted(type(result).__name__ for result in results) == [*["FileExistsError"] * 15, "NoneType"]
     async with await fs.open_async(f"{top}/a/b/lock") as file:
         assert await file.read() == bytes([results.index(None)])
 
 
 def in_child(start, function, *arguments):
-    """Its exit code."""
+    """Run `function` in a child process with the start method `start`, and return the exit code."""
     child = multiprocessing.get_context(start).Process(target=function, args=arguments)
     child.start()
     child.join(2 * DEADLINE_S)
@@ -323,14 +326,14 @@ def in_child(start, function, *arguments):
     return child.exitcode
 
 
-def _answer(fs, path):
+def _append_exclamation_mark(fs, path):
     fs.pipe(path, fs.cat(path) + b"!")
 
 
 def _fork_in_a_transaction(fs, top):
     with fs.transaction:
         fs.pipe(f"{top}/deferred", b"parent")
-        assert in_child("fork", _answer, fs, f"{top}/file") == 0
+        assert in_child("fork", _append_exclamation_mark, fs, f"{top}/file") == 0
 
 
 @pytest.mark.full
@@ -361,15 +364,15 @@ def test_each_path_gets_the_grant_that_covers_it(top, here, cluster):
     assert names(here) == ["own", "own/new", "own/new/copy", "shared"]
 
 
-def test_tensors_equal_those_of_the_library(keel, top, here):
+def test_safe_open_reads_the_tensors_that_safetensors_wrote(keel, top, here):
     tensors = {kind: np.arange(6).reshape(2, 3).astype(kind) for kind in "?bBhHiIqQefdF"}
     tensors |= {"scalar": np.array(1.5), "empty": np.zeros((0, 4)), "large": np.frombuffer(LARGE, np.uint8)}
     safetensors.numpy.save_file(tensors, here / "model", metadata={"step": "7"})
     with safe_open(f"keel://{top}/model", "numpy") as model:
         assert (model.keys(), model.metadata()) == (sorted(tensors), {"step": "7"})
-        for name, found in model.get_tensors().items():
-            np.testing.assert_array_equal(found, tensors.pop(name), strict=True)
-            assert found.flags.writeable
+        for name, tensor in model.get_tensors().items():
+            np.testing.assert_array_equal(tensor, tensors.pop(name), strict=True)
+            assert tensor.flags.writeable
     assert not tensors
 
 
@@ -393,7 +396,7 @@ def test_a_tensor_that_cannot_be_read_is_refused(keel, top, header):
 
 
 def _crash_in_the_commit(fs, top):
-    """At the worst moment: the first file has a hidden name, and the others have none."""
+    """Crash at the worst moment of a commit: the first file has a hidden name, and the others have none."""
     link = Namespace.link
 
     async def link_and_die(*arguments):
@@ -408,8 +411,8 @@ def _crash_in_the_commit(fs, top):
 
 @pytest.mark.full
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_crash_leaves_only_whole_files(keel, cluster, waits):
-    """Keep it last: for some seconds, changes wait for the dead client."""
+def test_a_crash_during_a_commit_leaves_only_complete_files(keel, cluster, waits):
+    """Keep this test last: for a few seconds afterwards, changes wait for the dead client."""
     top, here = f"{cluster.address}/test/crash-{waits}", cluster.mountpoint / f"crash-{waits}"
     keel.pipe(f"{top}/old", b"old")
     before = blocks(cluster)
@@ -440,28 +443,28 @@ LITERAL_CALLS = {
     "cat": lambda fs, top, local, name: fs.cat(f"{top}/{name}/{name}.pt"),
     "glob": lambda fs, top, local, name: fs.glob(f"{top}/{name}") + fs.glob(f"{top}/{name}/**"),
     "expand_path": lambda fs, top, local, name: fs.expand_path(f"{top}/{name[:2]}*", recursive=True),
-    "open_files": lambda fs, top, local, name: [one.path for one in fsspec.open_files([f"keel://{top}/{name}/{name}.pt"])],
+    "open_files": lambda fs, top, local, name: [file.path for file in fsspec.open_files([f"keel://{top}/{name}/{name}.pt"])],
 }
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("call", LITERAL_CALLS)
-def test_a_name_that_exists_is_never_a_pattern(keel, top, here, tmp_path, call):
-    """A call does to a name with brackets what it does to a plain one."""
+def test_an_existing_name_is_never_treated_as_a_glob_pattern(keel, top, here, tmp_path, call):
+    """Each call treats a name with brackets like a plain name."""
 
     def outcome(name, folder):
         for side in (here / folder, tmp_path / folder):
-            for one in (name, "run1"):
-                (side / one).mkdir(parents=True)
-                (side / one / f"{one}.pt").write_text(one)
+            for run_name in (name, "run1"):
+                (side / run_name).mkdir(parents=True)
+                (side / run_name / f"{run_name}.pt").write_text(run_name)
         result = LITERAL_CALLS[call](keel, f"{top}/{folder}", tmp_path / folder, name)
-        told = result if call in ("cat", "glob", "expand_path", "open_files") else None
-        return repr((told, names(here / folder), names(tmp_path / folder))).replace(name, "NAME").replace(folder, "TOP")
+        output = result if call in ("cat", "glob", "expand_path", "open_files") else None
+        return repr((output, names(here / folder), names(tmp_path / folder))).replace(name, "NAME").replace(folder, "TOP")
 
     assert outcome("run[1]", "brackets") == outcome("runZ", "letters")
 
 
-def test_a_name_that_does_not_exist_is_a_pattern(keel, top, here):
+def test_a_nonexistent_name_is_treated_as_a_glob_pattern(keel, top, here):
     for name in ("run1", "run2", "run[3]"):
         (here / name).touch()
     assert keel.glob(f"{top}/run[12]") == [f"{top}/run1", f"{top}/run2"]

@@ -38,7 +38,7 @@ def wrapped(wrapper, tmp_path, **options):
 
 
 def fail_reads(patch, after=0):
-    """Of the bytes from this offset on."""
+    """Make reads fail with EIO if they extend beyond the offset `after`."""
     read_once = FileHandle.read_once
 
     def failing(self, offset, size):
@@ -52,7 +52,7 @@ def fail_reads(patch, after=0):
 
 @pytest.mark.full
 @WRAPPERS
-def test_a_file_is_read_once(wrapper, top, tmp_path, monkeypatch):
+def test_a_second_read_is_served_from_the_cache(wrapper, top, tmp_path, monkeypatch):
     for _ in range(2):
         with fsspec.open(f"{wrapper}::{top}/file", **{wrapper: {"cache_storage": str(tmp_path)}}) as file:
             assert (file.read(5), file.seek(-5, os.SEEK_END), file.read(1 << 30)) == (DATA[:5], 3995, DATA[-5:])
@@ -61,7 +61,7 @@ def test_a_file_is_read_once(wrapper, top, tmp_path, monkeypatch):
 
 @pytest.mark.full
 @WRAPPERS
-def test_globs_text_and_pickles(wrapper, top, here, tmp_path):
+def test_cache_wrappers_support_globs_text_mode_and_pickling(wrapper, top, here, tmp_path):
     options = {wrapper: {"cache_storage": str(tmp_path)}}
     with fsspec.open_files(f"{wrapper}::{top}/new/*.txt", "wb", num=2, **options) as files:
         for number, file in enumerate(files):
@@ -70,13 +70,13 @@ def test_globs_text_and_pickles(wrapper, top, here, tmp_path):
         file.write("line 2\n")
     (here / "new/empty.txt").touch()
     assert (here / "new/1.txt").read_bytes() == b"line 1\n"
-    wanted = [b"line 0\n", b"line 1\n", b"line 2\n", b""]
+    expected = [b"line 0\n", b"line 1\n", b"line 2\n", b""]
     with pickle.loads(pickle.dumps(fsspec.open_files(f"{wrapper}::{top}/new/*.txt", **options))) as files:
-        assert [file.read() for file in files] == wanted
+        assert [file.read() for file in files] == expected
     with pickle.loads(pickle.dumps(fsspec.open(f"{wrapper}::{top}/new/1.txt", "r", **options))) as file:
         assert list(file) == ["line 1\n"]
     fs = pickle.loads(pickle.dumps(wrapped(wrapper, tmp_path / "other")))
-    assert list(fs.cat(f"{top}/new/*.txt").values()) == wanted
+    assert list(fs.cat(f"{top}/new/*.txt").values()) == expected
     assert (fs.cat_file(f"{top}/file", 1, 3), fs.cat_ranges([f"{top}/file"], [1], [3])) == (DATA[1:3], [DATA[1:3]])
     fs.pipe(f"{top}/piped", b"data")
     assert (here / "piped").read_bytes() == b"data"
@@ -92,7 +92,7 @@ def test_check_files_notices_a_change_that_keeps_size_and_time(top, here, tmp_pa
         assert (fs.cat(f"{top}/file"), old.read()) == (DATA[::-1], DATA)
 
 
-def test_a_transaction_of_simplecache(top, here, tmp_path):
+def test_a_simplecache_transaction_is_visible_only_after_its_commit(top, here, tmp_path):
     fs = wrapped("simplecache", tmp_path)
     with fs.transaction:
         fs.pipe(f"{top}/run/done", b"data")
@@ -134,7 +134,7 @@ def test_a_download_keeps_the_mode_of_a_file_and_writes_through_a_link(top, tmp_
     assert (tmp_path / "private").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_download_reaches_an_open_temporary_file_and_hard_links(top, tmp_path):
+def test_a_download_is_visible_through_open_descriptors_and_hard_links(top, tmp_path):
     with tempfile.NamedTemporaryFile(dir=tmp_path) as file:
         fsspec.filesystem("keel").get_file(f"{top}/file", file.name)
         assert file.read() == DATA

@@ -13,7 +13,7 @@ from tests.system.ecosystem.container import GUIDE, PYTHON, ROOT
 @pytest.mark.parametrize(
     "library", ["pandas", "polars", "zarr", "datasets", "safetensors-torch", "loader-fork", "loader-spawn"]
 )
-def test_a_library_agrees_with_a_mount(team, library):
+def test_a_library_reads_and_writes_the_same_data_by_url_and_by_mount(team, library):
     team.exchange(library)
 
 
@@ -22,10 +22,10 @@ def test_the_guide_works_with_the_libraries(team):
     team.follow_guide("ecosystem")
 
 
-def test_the_benchmark_runs(home):
+def test_the_url_benchmark_runs(home):
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--scale=0.02", "--turns=1"]
-    done = subprocess.run([PYTHON, "-m", "bench.urls", *options], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.count(" MB/s, s3fs ") == 6
+    process = subprocess.run([PYTHON, "-m", "bench.urls", *options], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    assert process.stdout.count(" MB/s, s3fs ") == 6
     assert not list(home.iterdir())

@@ -28,7 +28,7 @@ VAULT = "vault=2.0.1"
 
 @pytest.fixture
 def key_file(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """All processes of the test get it."""
+    """A new key file, which all processes of the test find through the environment."""
     keelfs("volume", "key", "create", home / "key")
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     return home / "key"
@@ -42,40 +42,40 @@ def contents(top: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in top.iterdir()}
 
 
-def test_leaders_die_while_programs_write_and_the_keys_change(home: Path, key_file: Path) -> None:
+def test_no_data_is_lost_when_leaders_die_during_writes_and_key_rotations(home: Path, key_file: Path) -> None:
     files: dict[str, bytes] = {}
-    done = threading.Event()
+    stop = threading.Event()
 
     def write(top: Path) -> None:
         for number, size in enumerate(itertools.cycle((100, 20_000, 70_000) * 20 + (1_500_000,))):
             (top / str(number)).write_bytes(files.setdefault(str(number), marked(size + number)))
-            if done.wait(0.01):
+            if stop.wait(0.01):
                 return
 
-    def goes_on() -> None:
+    def wait_for_more_files() -> None:
         count = len(files) + 70
         wait_for(lambda: len(files) > count or writing.done(), "more files")
 
     with Cluster(home, 3) as cluster, ThreadPoolExecutor() as threads:
         cluster.start("--compression", "lz4")
-        one, two = cluster.mount("one"), cluster.mount("two")
-        (one / "d").mkdir()
-        writing = threads.submit(write, one / "d")
+        writer, reader = cluster.mount("one"), cluster.mount("two")
+        (writer / "d").mkdir()
+        writing = threads.submit(write, writer / "d")
         try:
             for _ in range(3):
-                goes_on()
+                wait_for_more_files()
                 leader = cluster.leader()
                 keelfs("volume", "key", "create", "--add", key_file)
-                said = cluster.keelfs("volume", "key", "rotate", cluster.url, "--reencrypt").stderr
+                stderr = cluster.keelfs("volume", "key", "rotate", cluster.url, "--reencrypt").stderr
                 cluster.kill(leader)
-                goes_on()
-                wait_for(lambda said=said: not Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd").exists())  # type: ignore[misc]
+                wait_for_more_files()
+                wait_for(lambda stderr=stderr: not Path(f"/proc/{stderr.partition('process ')[2].split()[0]}/cwd").exists())  # type: ignore[misc]
                 cluster.nodes[leader].start()
                 cluster.healthy()
         finally:
-            done.set()
+            stop.set()
         writing.result()
-        assert contents(two / "d") == files
+        assert contents(reader / "d") == files
         compacted(cluster, "copied_bytes", "--reencrypt")
         assert compacted(cluster, "copied_bytes", "--reencrypt", "--dry-run") == 0
         wait_for(lambda: len(cluster.objects("*_*_*")) < len(files) // 4, "few objects")
@@ -87,15 +87,15 @@ def test_leaders_die_while_programs_write_and_the_keys_change(home: Path, key_fi
 
 
 @pytest.mark.usefixtures("key_file")
-def test_a_tenant_with_presigned_urls_packs_spills_at_a_takeover_and_reads(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_presigned_tenant_can_read_its_encrypted_packs_and_spills(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with StrictS3().running() as s3, Cluster(home, store=f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}") as cluster:
         cluster.start("--data-access", "presigned")
         (cluster.mount("admin") / "team").mkdir()
-        url, token, held = f"{cluster.url}/team", ("--token-file", home / "token"), Held(cluster, "tenant")
+        url, token, held_mount = f"{cluster.url}/team", ("--token-file", home / "token"), Held(cluster, "tenant")
         cluster.keelfs("token", "create", url, "--out", token[1])
-        top = cluster.mount("tenant", *token, "--state-dir", held.state, url=url) / "d"
+        top = cluster.mount("tenant", *token, "--state-dir", held_mount.state, url=url) / "d"
         top.mkdir()
         files = {str(number): marked(100 + 300 * number) for number in range(100)}
         for name, data in files.items():
@@ -110,13 +110,13 @@ def test_a_tenant_with_presigned_urls_packs_spills_at_a_takeover_and_reads(home:
             (last := top.with_name(str(next(numbers)))).mkdir()
             for name in "ab":
                 (last / name).write_bytes(marked(9000))
-            held.crash()
+            held_mount.crash()
             assert contents(home / "packed" / last.name) == dict.fromkeys("ab", marked(9000))
             return compacted(cluster, "spilled_bytes", "--dry-run") > 0
 
         numbers = itertools.count()
         wait_for(has_spilled, "a crash before the pack is stored")
-        assert not any_has(held.state, MARKER)
+        assert not any_has(held_mount.state, MARKER)
         assert compacted(cluster, "spilled_bytes") > 0
         assert compacted(cluster, "spilled_bytes", "--dry-run") == 0
         repacked = cluster.mount("repacked", *token, url=url)
@@ -127,15 +127,15 @@ def test_a_tenant_with_presigned_urls_packs_spills_at_a_takeover_and_reads(home:
 
 @pytest.fixture
 def vault(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], str]]:
-    """Runs a shell command that has `vault` in its path, and a server for it."""
+    """Start a Vault server, and yield a function that runs a shell command with `vault` in its PATH."""
     prefix, address = CACHE / VAULT.replace("=", "-"), f"127.0.0.1:{free_port()}"
     if not (prefix / "bin/vault").exists():
         subprocess.run(["micromamba", "create", "-yqp", prefix, "--override-channels", "-c", "conda-forge", VAULT], check=True)
     for name, value in {"PATH": f"{prefix}/bin:{os.environ['PATH']}", "VAULT_ADDR": f"http://{address}"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("VAULT_TOKEN", "test")
-    words = ["vault", "server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test", f"-dev-listen-address={address}"]
-    with (home / "vault.out").open("w") as log, subprocess.Popen(words, stdout=log, stderr=log) as server:
+    argv = ["vault", "server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test", f"-dev-listen-address={address}"]
+    with (home / "vault.out").open("w") as log, subprocess.Popen(argv, stdout=log, stderr=log) as server:
         try:
             wait_for(lambda: "Root Token" in (home / "vault.out").read_text(), "Vault")
             yield lambda command: subprocess.check_output(command, shell=True, text=True, cwd=home)
@@ -143,8 +143,8 @@ def vault(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str
             server.terminate()
 
 
-def test_the_key_comes_from_vault(home: Path, vault: Callable[[str], str]) -> None:
-    """The commands of docs/guides/encrypt-a-volume.md, and a key that Vault's transit engine has wrapped."""
+def test_volume_keys_can_be_fetched_from_vault_and_rotated(home: Path, vault: Callable[[str], str]) -> None:
+    """Run the commands of docs/guides/encrypt-a-volume.md, then switch to a key that Vault's transit engine has wrapped."""
     key = ("--key-command", "vault kv get -field=key secret/keelfs/demo")
     keelfs("volume", "key", "create", home / "volume.key")
     vault("vault kv put secret/keelfs/demo key=@volume.key")

@@ -1,4 +1,4 @@
-"""Encrypted volumes with real servers and mounts: where a marker can be found, attacks on the store, and changes of keys."""
+"""Encrypted volumes with real servers and mounts: plaintext leaks, tampering with the store, and key rotation."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def server(module_home: Path) -> Iterator[Cluster]:
 
 
 def new_key(server: Cluster, name: str) -> tuple[str, Path]:
-    """The options for a new key file."""
+    """Create a key file, and return the command-line options that select it."""
     server.keelfs("volume", "key", "create", server.home / f"{name}.key")
     return "--key-file", server.home / f"{name}.key"
 
@@ -52,12 +52,16 @@ def settings_of(server: Cluster, name: str) -> Any:
 
 
 def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object, ...]) -> set[str]:
-    """Write files of all kinds, crash the mount with unsaved data, and search everything that the volume leaves behind."""
-    url, home, held = server.url_of(name), server.home, Held(server, name)
+    """Return the places in which plaintext can be found after writing files of all kinds and crashing the mount.
+
+    The mount still has unsaved data when it crashes.
+    """
+    url, home, held_mount = server.url_of(name), server.home, Held(server, name)
     server.keelfs("format", url, "--store", store, "--compression", "lz4", *key)
-    (home / name).mkdir()  # the core goes to the bare mountpoint; the mount would leave any other working directory
+    # The core file is written to the bare mountpoint, the only working directory that the mount keeps.
+    (home / name).mkdir()
     server.mount_prefix = ("env", "-C", str(home / name), "prlimit", "--core=unlimited")
-    top = server.mount(name, "--state-dir", held.state, "--buffer-size", "32MiB", *key, url=url)
+    top = server.mount(name, "--state-dir", held_mount.state, "--buffer-size", "32MiB", *key, url=url)
     server.mount_prefix = ()
     (top / "leased").mkdir()
     files = {top / place / str(size): marked(size) for place in (".", "leased") for size in (100, 20_000, 5 * MIB)}
@@ -66,18 +70,18 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     (top / "leased/unpacked").write_bytes(files.setdefault(top / "leased/unpacked", marked(30_000)))  # spills at the crash
     with open(top / "unsaved", "wb", buffering=0) as file:
         file.write(files.setdefault(top / "unsaved", marked(50_000)))
-        [worker] = children(held.holder)
+        [worker] = children(held_mount.holder)
         with contextlib.suppress(PermissionError):  # a program in core_pattern gets a core whatever the limit is
             resource.prlimit(worker, resource.RLIMIT_CORE, (resource.RLIM_INFINITY,) * 2)
         os.kill(worker, signal.SIGABRT)
-        held.serves(1)
+        held_mount.serves(1)
     assert all(path.read_bytes() == data for path, data in files.items())
-    in_records = any_has(held.state, MARKER)  # a dropped record keeps its bytes
-    held.end()
+    in_records = any_has(held_mount.state, MARKER)  # a dropped record keeps its bytes
+    held_mount.end()
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
     server.keelfs("backup", "run", url)
-    with contextlib.closing(open_store(store)) as opened:
-        objects = {one.key: bytes(opened.get(one.key)) for one in opened.list("") if name in one.key}
+    with contextlib.closing(open_store(store)) as object_store:
+        objects = {listed.key: bytes(object_store.get(listed.key)) for listed in object_store.list("") if name in listed.key}
     dump = (home / f"{name}.dump").read_bytes()
     backups = [path.read_bytes() for path in (home / "backups").rglob("[!.]*") if path.is_file()]
     assert backups
@@ -87,9 +91,9 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     if key:
         secret = Path(str(key[1])).read_bytes().strip()
         for form in (secret, bytes.fromhex(secret.decode())):
-            assert not any(any_has(path, form) for path in (server.data(), held.state, *home.glob("*.log")))
+            assert not any(any_has(path, form) for path in (server.data(), held_mount.state, *home.glob("*.log")))
             assert form not in dumped
-    found = {
+    leaks = {
         "store": any(MARKER in data for data in objects.values()),
         "cache": any_has(home / f"{name}.cache", MARKER),
         "metadata": any_has(server.data(), MARKER),
@@ -98,7 +102,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
         "core": any_has(home / name, MARKER),
         "logs": any(any_has(path, MARKER) for path in home.glob("*.log")),
     }
-    return {place for place, has in found.items() if has}
+    return {place for place, has_marker in leaks.items() if has_marker}
 
 
 def unpacked(dump: bytes) -> bytes:
@@ -115,19 +119,19 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def test_an_encrypted_volume_leaves_no_plaintext(server: Cluster, bucket: str) -> None:
-    """It must be the first test here: others write the marker to plain volumes of this server."""
+    """Keep this test first: the others write the marker to unencrypted volumes of the same server."""
     assert places_with_marker(server, "secret", bucket, new_key(server, "secret")) == set()
 
 
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")
-def test_the_same_search_finds_the_data_of_a_plain_volume(home: Path, bucket: str) -> None:
-    with Cluster(home, env=CREDENTIALS) as own:
-        own.server.start()
-        own.keelfs("backup", "setup", own.address, "--store", f"file://{home}/backups")
-        assert places_with_marker(own, "open", bucket, ()) == {"store", "cache", "metadata", "dumps", "records", "core"}
+def test_the_plaintext_search_finds_the_data_of_an_unencrypted_volume(home: Path, bucket: str) -> None:
+    with Cluster(home, env=CREDENTIALS) as cluster:
+        cluster.server.start()
+        cluster.keelfs("backup", "setup", cluster.address, "--store", f"file://{home}/backups")
+        assert places_with_marker(cluster, "open", bucket, ()) == {"store", "cache", "metadata", "dumps", "records", "core"}
 
 
-def test_changed_cut_exchanged_and_plain_objects_are_refused(server: Cluster) -> None:
+def test_modified_truncated_swapped_and_unencrypted_objects_are_refused(server: Cluster) -> None:
     url, key = server.url_of("attacked"), new_key(server, "attacked")
     server.keelfs("format", url, "--store", server.store, *key)
     top = server.mount("attacked", "-o", "sync", *key, url=url)  # each file is an object
@@ -149,12 +153,12 @@ def test_changed_cut_exchanged_and_plain_objects_are_refused(server: Cluster) ->
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             (top / name).read_bytes()
     server.unmount("attacked")
-    without, with_key = (server.keelfs("fsck", "--deep", url, *given, check=False) for given in ((), key))
-    assert "not forged ones" in without.stdout + without.stderr
+    without_key, with_key = (server.keelfs("fsck", "--deep", url, *key_options, check=False) for key_options in ((), key))
+    assert "not forged ones" in without_key.stdout + without_key.stderr
     assert (with_key.returncode, [name for name in names if f"/{name}" in with_key.stdout]) == (4, list(names[1:]))
 
 
-def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(server: Cluster) -> None:
+def test_an_existing_volume_can_be_encrypted_and_its_keys_rotated_while_mounted(server: Cluster) -> None:
     url, key, store = server.url_of("later"), new_key(server, "later"), server.home / "objects/later"
     server.keelfs("format", url, "--store", server.store, "--block-size", "256KiB")
     top = server.mount("later", url=url)
@@ -169,13 +173,13 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     (top / "trashed").unlink()
     server.unmount("later")
 
-    def left(*more: object) -> int:
-        return int(json.loads(server.keelfs("compact", url, "--reencrypt", "--json", *key, *more).stdout)["copied_bytes"])
+    def reencrypted_bytes(*options: object) -> int:
+        return int(json.loads(server.keelfs("compact", url, "--reencrypt", "--json", *key, *options).stdout)["copied_bytes"])
 
-    def refusal(*given: object) -> str:
-        done = server.keelfs("mount", url, server.home / "refused", *given, check=False)
-        assert done.returncode == 12
-        return done.stderr
+    def refusal(*options: object) -> str:
+        attempt = server.keelfs("mount", url, server.home / "refused", *options, check=False)
+        assert attempt.returncode == 12
+        return attempt.stderr
 
     wait_for(lambda: not server.status()["sessions"], "the sessions to end")
     server.keelfs("volume", "key", "enable", url, *key)
@@ -183,7 +187,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     server.mount("later", *key, url=url)
     (top / "new").write_bytes(files.setdefault("new", marked(50_000)))
     assert any_has(store, MARKER)
-    assert MIB < left() < 2 * MIB  # the clone still shares its data
+    assert MIB < reencrypted_bytes() < 2 * MIB  # the clone still shares its data
     wait_for(lambda: not server.status()["slices_pending_deletion"], "the plain objects to be deleted")
     assert not any_has(store, MARKER)
     server.keelfs("volume", "dump", url, server.home / "later.dump")
@@ -192,17 +196,17 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     old, objects = key[1].read_text(), set(store.rglob("*_*_*"))
     server.keelfs("volume", "key", "create", "--add", key[1])
     server.keelfs("volume", "key", "rotate", url, *key)
-    assert (left(), set(store.rglob("*_*_*"))) == (0, objects)
+    assert (reencrypted_bytes(), set(store.rglob("*_*_*"))) == (0, objects)
     assert settings_of(server, "later")["encryption"]["data_keys"][0]["wrapped"] not in server.log("n1")
     assert "wrong key" in refusal("--key-command", f"echo {old}")
 
     server.keelfs("volume", "set", url, "--compression", "zstd")
     server.keelfs("volume", "key", "create", "--add", key[1])
-    said = server.keelfs("volume", "key", "rotate", url, "--reencrypt", *key).stderr
-    process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")
+    stderr = server.keelfs("volume", "key", "rotate", url, "--reencrypt", *key).stderr
+    process = Path(f"/proc/{stderr.partition('process ')[2].split()[0]}/cwd")
     wait_for(lambda: not process.exists(), "the data to be rewritten")
     (top / "text").write_bytes(files.setdefault("text", b"text" * 50_000))
-    assert left("--dry-run") == 0
+    assert reencrypted_bytes("--dry-run") == 0
     assert [path.stat().st_size < 1000 for path in server.objects("*_200000")] == [True]
     assert {name: (top / name).read_bytes() for name in files} == files
     server.unmount("later")
@@ -217,7 +221,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert {MARKER in path.read_bytes() for path in server.objects("*_0_60000")} == {False}
 
 
-def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
+def test_a_cache_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
     url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all", "--no-group-encryption")
     server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)
     cache, data = server.home / "member.cache", marked(MIB) + bytes(MIB) + marked(MIB)

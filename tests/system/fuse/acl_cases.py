@@ -1,7 +1,7 @@
-"""What is done with access control lists, case by case: each runs in a fresh directory of a mount and of a local file system.
+"""The table of ACL test cases. Each runs in a fresh directory, both on a mount and on a local file system.
 
-A case is a name and an act; what the act returns is compared, and then all that it left behind (test_fuse_acl.py). Acts work
-with plain system calls on attributes, so that no tool stands between.
+A case is a name and an action. test_fuse_acl.py compares what the action returns, and then the files that it left behind.
+Actions use the xattr system calls directly, so that no tool affects the result.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Case(NamedTuple):
     act: Callable[[Path], Any]
 
 
-#: Lists that a kernel takes: minimal ones, named users and groups, masks narrow and wide, the odd and the empty.
-LISTS = {
+#: ACLs that the kernel accepts: minimal ones, named users and groups, narrow, wide and empty masks, and unusual ones.
+ACLS = {
     "minimal": "u::rw-,g::r--,o::---",
     "minimal-wide": "u::rwx,g::rwx,o::rwx",
     "minimal-none": "u::---,g::---,o::---",
@@ -53,8 +53,8 @@ LISTS = {
     "exec-only": "u::--x,u:4101:--x,g::--x,m::--x,o::--x",
     "everybody": "u::rwx,u:4101:rwx,g::rwx,g:4202:rwx,m::rwx,o::rwx",
 }
-SOME = ("minimal", "mask-only", "mask-empty", "user", "user-masked", "groups", "both", "everybody")
-#: Directories and files, made before the list is set.
+SAMPLE_ACLS = ("minimal", "mask-only", "mask-empty", "user", "user-masked", "groups", "both", "everybody")
+#: The modes with which files and directories are created below a default ACL.
 MODES = (0o600, 0o644, 0o750, 0o777)
 UMASKS = (0o022, 0o077)
 
@@ -64,7 +64,7 @@ def entries(*parts: tuple[int, int, int], version: int = 2) -> bytes:
 
 
 USER_OBJ, GROUP_OBJ, OTHER = (1, 6, 0xFFFFFFFF), (4, 4, 0xFFFFFFFF), (0x20, 4, 0xFFFFFFFF)
-#: Bytes that are no list, or one that is not good, or one that is odd and good.
+#: Raw xattr values: malformed ones, invalid ACLs, and unusual but valid ACLs.
 BYTES = {
     "empty": b"",
     "header-cut": b"\2\0\0",
@@ -106,10 +106,10 @@ def make(path: Path, mode: int = 0o644, *, directory: bool = False) -> Path:
     return path
 
 
-def has_lists(folder: Path) -> bool:
-    """Whether the file system of a local directory keeps lists: without, there is nothing to compare with."""
+def supports_acls(folder: Path) -> bool:
+    """Return whether the file system of a local directory supports ACLs. If not, there is nothing to compare with."""
     try:
-        os.setxattr(folder, DEFAULT, to_bytes(LISTS["minimal"]))
+        os.setxattr(folder, DEFAULT, to_bytes(ACLS["minimal"]))
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
@@ -118,20 +118,23 @@ def has_lists(folder: Path) -> bool:
     return True
 
 
-def set_list(path: Path, text: str, name: str = ACCESS) -> None:
+def set_acl(path: Path, text: str, name: str = ACCESS) -> None:
     os.setxattr(path, name, to_bytes(text), follow_symlinks=False)
 
 
 def ask_as(user: User) -> None:
-    """Prepare a new process for `rights`. It imports this module first, while it may still read the checkout."""
+    """Switch a new process to `user` before it calls `rights`.
+
+    This wrapper makes the process import this module first, while it may still read the checkout.
+    """
     become(user)
 
 
 def rights(paths: list[Path]) -> list[str]:
-    """What this process may do with each, by asking and by doing."""
-    found = []
+    """Return this process's rights on each path, as "what access(2) reports/what open(2) allows"."""
+    path_rights = []
     for path in paths:
-        asked = "".join(letter for letter, bit in (("r", 4), ("w", 2), ("x", 1)) if os.access(path, bit))
+        reported = "".join(letter for letter, bit in (("r", 4), ("w", 2), ("x", 1)) if os.access(path, bit))
         opened = ""
         kind = path.lstat().st_mode if os.access(path.parent, os.X_OK) else 0
         if stat.S_ISREG(kind):
@@ -139,15 +142,15 @@ def rights(paths: list[Path]) -> list[str]:
                 with contextlib.suppress(PermissionError):
                     os.close(os.open(path, flags))
                     opened += letter
-        found.append(f"{asked}/{opened}")
-    return found
+        path_rights.append(f"{reported}/{opened}")
+    return path_rights
 
 
-# --- what is done -----------------------------------------------------------------------------------------------------
+# --- the actions - -----------------------------------------------------------------------------------------------------
 
 
 def _set(text: str, here: Path, *, directory: bool) -> None:
-    set_list(make(here / "x", directory=directory), text)
+    set_acl(make(here / "x", directory=directory), text)
 
 
 def _set_bytes(value: bytes, name: str, here: Path, *, directory: bool) -> None:
@@ -155,30 +158,30 @@ def _set_bytes(value: bytes, name: str, here: Path, *, directory: bool) -> None:
 
 
 def _chmod(text: str, mode: int, here: Path) -> None:
-    set_list(make(here / "x"), text)
+    set_acl(make(here / "x"), text)
     (here / "x").chmod(mode)
 
 
-def _birth(kind: str, mode: int, umask: int, text: str, here: Path) -> None:
+def _create(kind: str, mode: int, umask: int, text: str, here: Path) -> None:
     parent = make(here / "d", 0o777, directory=True)
-    set_list(parent, text, DEFAULT)
-    before = os.umask(umask)
+    set_acl(parent, text, DEFAULT)
+    old_umask = os.umask(umask)
     try:
-        BIRTHS[kind](parent / "new", mode)
+        CREATORS[kind](parent / "new", mode)
     finally:
-        os.umask(before)
+        os.umask(old_umask)
 
 
 def _socket(path: Path, mode: int) -> None:
-    with socket.socket(socket.AF_UNIX) as one:
+    with socket.socket(socket.AF_UNIX) as sock:
         folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
         try:
-            one.bind(f"/proc/self/fd/{folder}/{path.name}")  # a socket's path is short
+            sock.bind(f"/proc/self/fd/{folder}/{path.name}")  # the full path could exceed the length limit for sockets
         finally:
             os.close(folder)
 
 
-BIRTHS: dict[str, Callable[[Path, int], Any]] = {
+CREATORS: dict[str, Callable[[Path, int], Any]] = {
     "open": lambda path, mode: os.close(os.open(path, os.O_CREAT | os.O_WRONLY, mode)),
     "mkdir": lambda path, mode: path.mkdir(mode),
     "fifo": lambda path, mode: os.mkfifo(path, mode),
@@ -191,23 +194,23 @@ BIRTHS: dict[str, Callable[[Path, int], Any]] = {
 
 def _deep(here: Path) -> None:
     parent = make(here / "d", 0o755, directory=True)
-    set_list(parent, LISTS["both"], DEFAULT)
+    set_acl(parent, ACLS["both"], DEFAULT)
     (parent / "a/b/c").mkdir(parents=True)
     (parent / "a/b/c/f").write_bytes(b"x")
-    set_list(parent / "a/b", LISTS["user"], DEFAULT)
+    set_acl(parent / "a/b", ACLS["user"], DEFAULT)
     (parent / "a/b/g").write_bytes(b"x")
     os.removexattr(parent / "a", DEFAULT)
     (parent / "a/h").write_bytes(b"x")
 
 
-def _remove(name: str, how: str, here: Path) -> None:
+def _remove(name: str, method: str, here: Path) -> None:
     path = make(here / "x", directory=True)
-    set_list(path, LISTS["both"])
-    set_list(path, LISTS["user"], DEFAULT)
-    if how == "remove":
+    set_acl(path, ACLS["both"])
+    set_acl(path, ACLS["user"], DEFAULT)
+    if method == "remove":
         os.removexattr(path, name)
     else:
-        os.setxattr(path, name, b"" if how == "empty" else b"\2\0\0\0")
+        os.setxattr(path, name, b"" if method == "empty" else b"\2\0\0\0")
 
 
 def _remove_absent(name: str, here: Path, *, directory: bool) -> None:
@@ -217,85 +220,85 @@ def _remove_absent(name: str, here: Path, *, directory: bool) -> None:
 def _flags(flags: int, here: Path, *, there: bool) -> None:
     path = make(here / "x")
     if there:
-        set_list(path, LISTS["user"])
-    os.setxattr(path, ACCESS, to_bytes(LISTS["both"]), flags)
+        set_acl(path, ACLS["user"])
+    os.setxattr(path, ACCESS, to_bytes(ACLS["both"]), flags)
 
 
 def _symlink(name: str, here: Path) -> None:
     (here / "x").symlink_to("nowhere")
-    os.setxattr(here / "x", name, to_bytes(LISTS["user"]), follow_symlinks=False)
+    os.setxattr(here / "x", name, to_bytes(ACLS["user"]), follow_symlinks=False)
 
 
 def _default_on_file(text: str, here: Path) -> None:
-    set_list(make(here / "x"), text, DEFAULT)
+    set_acl(make(here / "x"), text, DEFAULT)
 
 
-def _by(user: User, owner: User, name: str, how: str, here: Path) -> Any:
-    """`user` changes a list of `owner`'s directory."""
+def _use_acl_as(user: User, owner: User, name: str, action: str, here: Path) -> Any:
+    """As `user`, set, remove or get an ACL of a directory that belongs to `owner`."""
     path = make(here / "x", 0o770, directory=True)
-    set_list(path, LISTS["user"])
-    set_list(path, LISTS["user"], DEFAULT)
+    set_acl(path, ACLS["user"])
+    set_acl(path, ACLS["user"], DEFAULT)
     os.chown(path, owner.uid, owner.gid)
     acts: dict[str, Callable[[], Any]] = {
-        "set": lambda: set_list(path, LISTS["groups"], name),
+        "set": lambda: set_acl(path, ACLS["groups"], name),
         "remove": lambda: os.removexattr(path, name),
         "get": lambda: os.getxattr(path, name).hex(),
     }
-    return as_user(user, acts[how])
+    return as_user(user, acts[action])
 
 
 def _setgid(user: User | None, text: str, name: str, here: Path, *, directory: bool) -> Any:
-    """Who is not in the group loses setgid with an access list."""
+    """Set an ACL on a setgid inode. An access ACL clears that bit if the caller is not in the inode's group."""
     path = make(here / "x", directory=directory)
     os.chown(path, BOB.uid, 4999 if user is BOB else BOB.gid)
     path.chmod(0o2775)
-    act = partial(set_list, path, text, name)
+    act = partial(set_acl, path, text, name)
     return act() if user is None else as_user(user, act)
 
 
-def _setgid_birth(kind: str, here: Path) -> Any:
+def _create_in_setgid_directory(kind: str, here: Path) -> Any:
     parent = make(here / "d", 0o777, directory=True)
     os.chown(parent, 0, BOB.gid)
     parent.chmod(0o2777)
-    set_list(parent, LISTS["both"], DEFAULT)
-    return as_user(CAROL, lambda: BIRTHS[kind](parent / "new", 0o2775))
+    set_acl(parent, ACLS["both"], DEFAULT)
+    return as_user(CAROL, lambda: CREATORS[kind](parent / "new", 0o2775))
 
 
 def _chown(here: Path) -> None:
-    set_list(make(here / "x"), LISTS["both"])
+    set_acl(make(here / "x"), ACLS["both"])
     os.chown(here / "x", ALICE.uid, 4202)
 
 
 def _rename(here: Path) -> None:
-    set_list(make(here / "x"), LISTS["both"])
+    set_acl(make(here / "x"), ACLS["both"])
     other = make(here / "d", directory=True)
-    set_list(other, LISTS["groups"], DEFAULT)
+    set_acl(other, ACLS["groups"], DEFAULT)
     (here / "x").rename(other / "y")
 
 
 def _rename_directory(here: Path) -> None:
-    set_list(make(here / "d", directory=True), LISTS["both"], DEFAULT)
+    set_acl(make(here / "d", directory=True), ACLS["both"], DEFAULT)
     (here / "d").rename(here / "e")
     (here / "e/f").write_bytes(b"x")
 
 
 def _replace(here: Path) -> None:
-    set_list(make(here / "x"), LISTS["both"])
+    set_acl(make(here / "x"), ACLS["both"])
     make(here / "y")
     (here / "y").rename(here / "x")
 
 
 def _link(here: Path) -> None:
-    set_list(make(here / "x"), LISTS["both"])
+    set_acl(make(here / "x"), ACLS["both"])
     os.link(here / "x", here / "y")
-    set_list(here / "y", LISTS["user"])
+    set_acl(here / "y", ACLS["user"])
     (here / "x").unlink()
 
 
 def _write(here: Path) -> Any:
-    """A stranger with the right to write takes setuid with a write, and leaves the list."""
+    """Write as a user other than the owner, which clears the setuid bit but keeps the ACL."""
     path = make(here / "x", 0o4777)
-    set_list(path, LISTS["everybody"])
+    set_acl(path, ACLS["everybody"])
     path.chmod(0o4775)
 
     def write() -> None:
@@ -306,24 +309,24 @@ def _write(here: Path) -> Any:
 
 
 def _truncate(here: Path) -> None:
-    set_list(make(here / "x"), LISTS["both"])
+    set_acl(make(here / "x"), ACLS["both"])
     os.truncate(here / "x", 1)
 
 
 def _open_existing(text: str, user: User, flags: int, here: Path) -> Any:
-    """O_CREAT on what is there is an open like any other."""
-    set_list(make(here / "x"), text)
+    """Open an existing file with O_CREAT, which must behave like any other open."""
+    set_acl(make(here / "x"), text)
     here.chmod(0o777)
     return as_user(user, lambda: os.close(os.open(here / "x", os.O_CREAT | flags, 0o600)))
 
 
 def _in_directory(text: str, user: User, here: Path) -> Any:
-    """What a directory's list lets somebody do in it."""
+    """As `user`, try several operations in a directory with an ACL, and return their results or errnos."""
     parent = make(here / "d", 0o700, directory=True)
     make(parent / "old", 0o666)
-    set_list(parent, text)
+    set_acl(parent, text)
 
-    def tried(act: Callable[[], Any]) -> Any:
+    def attempt(act: Callable[[], Any]) -> Any:
         try:
             return act()
         except OSError as error:
@@ -332,12 +335,12 @@ def _in_directory(text: str, user: User, here: Path) -> Any:
     return as_user(
         user,
         lambda: [
-            tried(lambda: sorted(os.listdir(parent))),
-            tried(lambda: (parent / "old").read_bytes().decode()),
-            tried(lambda: (parent / "new").touch()),
-            tried(lambda: (parent / "sub").mkdir()),
-            tried(lambda: os.rename(parent / "old", parent / "older")),
-            tried(lambda: (parent / "older").unlink()),
+            attempt(lambda: sorted(os.listdir(parent))),
+            attempt(lambda: (parent / "old").read_bytes().decode()),
+            attempt(lambda: (parent / "new").touch()),
+            attempt(lambda: (parent / "sub").mkdir()),
+            attempt(lambda: os.rename(parent / "old", parent / "older")),
+            attempt(lambda: (parent / "older").unlink()),
         ],
     )
 
@@ -345,7 +348,7 @@ def _in_directory(text: str, user: User, here: Path) -> Any:
 def _sticky(user: User, here: Path) -> Any:
     parent = make(here / "d", 0o1770, directory=True)
     make(parent / "old")
-    set_list(parent, LISTS["everybody"])
+    set_acl(parent, ACLS["everybody"])
     return as_user(user, lambda: (parent / "old").unlink())
 
 
@@ -353,52 +356,52 @@ def _sticky(user: User, here: Path) -> Any:
 
 
 def _cases() -> Iterator[Case]:
-    for name, text in LISTS.items():
+    for name, text in ACLS.items():
         yield Case(f"set file {name}", partial(_set, text, directory=False))
         yield Case(f"set directory {name}", partial(_set, text, directory=True))
         yield Case(f"set default {name}", partial(_set_bytes, to_bytes(text), DEFAULT, directory=True))
     for name, value in BYTES.items():
         yield Case(f"bytes access {name}", partial(_set_bytes, value, ACCESS, directory=False))
         yield Case(f"bytes default {name}", partial(_set_bytes, value, DEFAULT, directory=True))
-    for name, mode in product(SOME, (0o000, 0o640, 0o604, 0o777, 0o7531)):
-        yield Case(f"chmod {name} {mode:o}", partial(_chmod, LISTS[name], mode))
-    for name, kind, mode, umask in product(SOME, ("open", "mkdir"), MODES, UMASKS):
-        yield Case(f"birth {name} {kind} {mode:o} {umask:o}", partial(_birth, kind, mode, umask, LISTS[name]))
+    for name, mode in product(SAMPLE_ACLS, (0o000, 0o640, 0o604, 0o777, 0o7531)):
+        yield Case(f"chmod {name} {mode:o}", partial(_chmod, ACLS[name], mode))
+    for name, kind, mode, umask in product(SAMPLE_ACLS, ("open", "mkdir"), MODES, UMASKS):
+        yield Case(f"birth {name} {kind} {mode:o} {umask:o}", partial(_create, kind, mode, umask, ACLS[name]))
     for name, kind in product(("mask-only", "both"), ("fifo", "device", "mknod", "symlink", "socket")):
-        yield Case(f"birth {name} {kind}", partial(_birth, kind, 0o666, 0o077, LISTS[name]))
+        yield Case(f"birth {name} {kind}", partial(_create, kind, 0o666, 0o077, ACLS[name]))
     yield Case("deep", _deep)
     yield from _removals()
-    yield from _by_whom()
+    yield from _cases_by_user()
     for act in (_chown, _rename, _rename_directory, _replace, _link, _write, _truncate):
         yield Case(act.__name__.strip("_").replace("_", " "), act)
 
 
 def _removals() -> Iterator[Case]:
-    for name, how in product((ACCESS, DEFAULT), ("remove", "empty", "no-entries")):
-        yield Case(f"{how} {name}", partial(_remove, name, how))
+    for name, method in product((ACCESS, DEFAULT), ("remove", "empty", "no-entries")):
+        yield Case(f"{method} {name}", partial(_remove, name, method))
     for name, directory in product((ACCESS, DEFAULT), (False, True)):
         yield Case(f"remove absent {name} {directory}", partial(_remove_absent, name, directory=directory))
     for flags, there in product((os.XATTR_CREATE, os.XATTR_REPLACE), (False, True)):
         yield Case(f"flags {flags} {there}", partial(_flags, flags, there=there))
     for name in (ACCESS, DEFAULT):
         yield Case(f"symlink {name}", partial(_symlink, name))
-    yield Case("default on a file", partial(_default_on_file, LISTS["user"]))
+    yield Case("default on a file", partial(_default_on_file, ACLS["user"]))
     yield Case("empty default on a file", partial(_default_on_file, "-"))
 
 
-def _by_whom() -> Iterator[Case]:
-    for user, name, how in product((ALICE, BOB), (ACCESS, DEFAULT), ("set", "remove", "get")):
-        yield Case(f"by {user.uid} {how} {name}", partial(_by, user, BOB, name, how))
+def _cases_by_user() -> Iterator[Case]:
+    for user, name, action in product((ALICE, BOB), (ACCESS, DEFAULT), ("set", "remove", "get")):
+        yield Case(f"by {user.uid} {action} {name}", partial(_use_acl_as, user, BOB, name, action))
     for user, directory, name in product((None, BOB, CAROL), (False, True), ("minimal-wide", "everybody")):
-        who = user.uid if user else "root"
-        yield Case(f"setgid {who} {directory} {name}", partial(_setgid, user, LISTS[name], ACCESS, directory=directory))
-    yield Case("setgid default", partial(_setgid, BOB, LISTS["both"], DEFAULT, directory=True))
+        caller = user.uid if user else "root"
+        yield Case(f"setgid {caller} {directory} {name}", partial(_setgid, user, ACLS[name], ACCESS, directory=directory))
+    yield Case("setgid default", partial(_setgid, BOB, ACLS["both"], DEFAULT, directory=True))
     for kind in ("open", "mkdir", "mknod"):
-        yield Case(f"setgid birth {kind}", partial(_setgid_birth, kind))
+        yield Case(f"setgid birth {kind}", partial(_create_in_setgid_directory, kind))
     for name, user, flags in product(("user", "groups", "user-mask-empty"), (ALICE, BOB, CAROL), (os.O_RDONLY, os.O_WRONLY)):
-        yield Case(f"open existing {name} {user.uid} {flags}", partial(_open_existing, LISTS[name], user, flags))
+        yield Case(f"open existing {name} {user.uid} {flags}", partial(_open_existing, ACLS[name], user, flags))
     for name, user in product(("user", "user-masked", "groups", "both", "everybody"), (ALICE, BOB, CAROL)):
-        yield Case(f"in directory {name} {user.uid}", partial(_in_directory, LISTS[name], user))
+        yield Case(f"in directory {name} {user.uid}", partial(_in_directory, ACLS[name], user))
     for user in (ALICE, BOB):
         yield Case(f"sticky {user.uid}", partial(_sticky, user))
 

@@ -1,4 +1,4 @@
-"""A mount that never counts on the expiry of a name; see `Process.patch`."""
+"""Patches a mount so that it never relies on cached names expiring; see `Process.patch`."""
 
 from __future__ import annotations
 

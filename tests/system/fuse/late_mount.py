@@ -1,4 +1,7 @@
-"""A mount that closes idle volumes after a second, and stops once before it writes LATE back; see `Process.patch`."""
+"""Patches a mount to close idle volumes after a second, and to SIGSTOP itself once before it writes LATE back.
+
+See `Process.patch`.
+"""
 
 from __future__ import annotations
 

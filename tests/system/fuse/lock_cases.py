@@ -1,20 +1,20 @@
-"""The table of lock cases: what three processes do to the locks of one file. What must come of it, a local file system says.
+"""The table of lock cases, in which three processes lock one file. A local file system provides the expected results.
 
-A case is steps, separated by `;`. A step is an actor (A, B, C), a verb and its words:
+A case is a series of steps, separated by `;`. A step is an actor (A, B, C), a verb and its arguments:
 
     set TYPE START LENGTH [HOW]     fcntl; TYPE r, w, u; HOW o (open file description), or nothing
-    wait TYPE START LENGTH [HOW]    the same with waiting; the step ends when the lock is there, or is waited for
-    get TYPE START LENGTH [HOW]     who is in the way
+    wait TYPE START LENGTH [HOW]    like `set`, but blocking; the step ends when the lock is granted or the actor blocks
+    get TYPE START LENGTH [HOW]     report the conflicting lock
     flock s|x|u, fwait s|x|u        flock(2), without and with waiting
-    done                            the wait has ended; what it gave
+    done                            wait for the blocked call to return, and report its result
     open NAME MODE, close NAME, dup NAME NEW, use NAME      MODE r, w, rw; further steps of this actor use NAME
-    seek N, cut N, remove, link, move                       of the file
+    seek N, cut N, remove, link, move                       seek in, truncate, unlink, link or rename the file
     child STEP [/ STEP]             a child made by fork does this and exits
     signal, alarm, kill             SIGUSR1 to the actor that waits; SIGALRM; SIGKILL
 
-START is bytes; with a leading `c` or `e` it counts from the position or from the end of the file, whose size is 100. MAX is the
-last byte that a lock may have. Where several locks are in the way fcntl(2) does not say which one F_GETLK tells, so no case
-asks that.
+START is in bytes; with a leading `c` or `e` it counts from the current position or from the end of the file, whose size is 100.
+MAX is the last byte that a lock may cover. If several locks conflict, fcntl(2) does not specify which one F_GETLK reports, so
+no case depends on that.
 """
 
 from __future__ import annotations
@@ -25,20 +25,23 @@ MAX = 2**63 - 1
 
 
 def conflicts() -> list[str]:
-    """Each pair of types on ranges that miss, touch, meet, contain each other: asked, tried, and seen from either side."""
+    """Return cases for each pair of lock types, on ranges that are disjoint, adjacent, overlapping or nested.
+
+    B queries the lock and tries to take it, and then each actor queries the other's locks.
+    """
     ranges = ["0 10", "5 10", "10 5", "9 1", "0 0", "20 0", "2 3", f"{MAX} 1", "15 -5", "e-90 1"]
     return [
-        f"A set {held} 0 10; B get {wanted} {range_}; B set {wanted} {range_}; A get w 0 0; B get w 0 0"
-        for held, wanted, range_ in product("rw", "rw", ranges)
+        f"A set {held_type} 0 10; B get {requested_type} {range_}; B set {requested_type} {range_}; A get w 0 0; B get w 0 0"
+        for held_type, requested_type, range_ in product("rw", "rw", ranges)
     ]
 
 
 def ranges() -> list[str]:
-    """What one owner holds after a few calls, as another process finds it byte by byte."""
-    look = "; ".join(f"B get w {at} 1" for at in (0, 4, 5, 9, 10, 14, 15, 20))
+    """Return cases in which A splits and merges its locks, and B then probes single bytes to see what A holds."""
+    probes = "; ".join(f"B get w {offset} 1" for offset in (0, 4, 5, 9, 10, 14, 15, 20))
     firsts = ["w 0 20", "r 0 20", "r 0 5; A set w 10 5"]
     seconds = ["u 5 5", "r 5 5", "w 5 5", "u 0 5", "u 15 5", "u 10 0", "w 5 10", "r 0 0", "w 20 1", "u 19 2"]
-    return [f"A set {one}; A set {two}; {look}" for one, two in product(firsts, seconds)]
+    return [f"A set {first}; A set {second}; {probes}" for first, second in product(firsts, seconds)]
 
 
 EDGES = [
@@ -152,7 +155,7 @@ DEADLOCKS = [
     " B done; B use g; B flock u; A done",
 ]
 
-#: The kernel gives other processes' numbers where an open file description is in the way or asks: docs/reference/filesystem.md.
+#: The kernel reports different PIDs if an open file description holds or queries the lock; see docs/reference/filesystem.md.
 OFD = [
     "A set w 0 10 o; B set w 5 1; B set w 5 1 o; B set w 10 1 o; A set w 10 1",
     "A set w 0 10 o; A set w 0 10; A set u 0 10 o; A set w 0 10",

@@ -1,10 +1,10 @@
 """Runs system calls as a given user in a small prepared tree, and records the results and all changes in that tree.
 
-`observe` runs any number of cases below one folder. All trees are made first; then the clock is seen to move on; then one
-forked child per identity makes that identity's calls; then everything is looked at again. So a thousand cases cost a few
-forks and no waiting. The same cases below two folders of two file systems must give equal outcomes.
+`observe` runs any number of cases below one folder. It creates all trees, waits for the clock to advance, makes each identity's
+calls in forked children, and finally stats everything again. So a thousand cases cost only a few forks and hardly any waiting.
+The same cases must have equal outcomes on two file systems.
 
-What a file system may choose is left out: inode numbers, sizes of directories, access times.
+Outcomes omit what is up to each file system: inode numbers, sizes of directories, and access times.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.kit.waiting import wait_for
 
 
 class Actor(NamedTuple):
-    """Who calls: all ids of the process, real, effective and saved."""
+    """The identity of a caller. Its IDs become the process's real, effective and saved IDs."""
 
     name: str
     uid: int
@@ -37,18 +37,21 @@ OTHER = Actor("other", 3004, 3004)
 
 
 class Entry(NamedTuple):
-    """One name of a case's tree. `kind` is a letter of find(1)'s -type; `text`: a link's target, a file's contents."""
+    """One name in a case's tree.
+
+    `kind` is a letter of find(1)'s -type. `text` is a symlink's target or a file's contents.
+    """
 
     path: str
     kind: str = "f"
     mode: int = 0o644
     owner: Actor = OWNER
-    group: int = -1  # of the owner
+    group: int = -1  # -1 means the owner's group
     text: str = "text"
 
 
 class Case(NamedTuple):
-    """Calls by name. Those that change nothing may share a tree; a change has one to itself."""
+    """Named calls that one user makes in one tree. Read-only calls may share a case; each modifying call needs its own."""
 
     name: str
     who: Actor
@@ -56,14 +59,14 @@ class Case(NamedTuple):
     calls: dict[str, Callable[[], object]]
 
 
-#: A case and the folder that it has.
+#: A case and the folder that it runs in.
 Job: TypeAlias = "tuple[Path, Case]"
 #: How many processes make the trees.
 BUILDERS = 6
 
 
 class Outcome(NamedTuple):
-    """The result of each call, or the name of its errno; and per path of the tree what it became."""
+    """The result or errno name of each call, and the final state of each path of the tree."""
 
     results: dict[str, str]
     effects: tuple[tuple[str, ...], ...]
@@ -85,7 +88,7 @@ _MAKE: dict[str, Callable[[Path, Entry], object]] = {
 
 
 def _make(folder: Path, case: Case) -> None:
-    """As few changes as possible: nearly everything has its owner and mode from the beginning."""
+    """Create a case's tree with as few operations as possible: most entries are created with their final owner and mode."""
     folder.mkdir(0o777)
     for entry in case.tree:
         os.setegid(entry.owner.gid)
@@ -96,12 +99,12 @@ def _make(folder: Path, case: Case) -> None:
     for entry in case.tree:
         if entry.group >= 0:
             os.lchown(folder / entry.path, -1, entry.group)
-        # A write by who is not root takes setuid and setgid away.
+        # A write by a user other than root clears setuid and setgid.
         if (entry.kind == "d" and entry.mode != 0o777) or entry.group >= 0 or entry.mode & 0o6000:
             os.chmod(folder / entry.path, entry.mode)
 
 
-def _look(path: Path) -> os.stat_result | None:
+def _lstat_or_none(path: Path) -> os.stat_result | None:
     try:
         return os.lstat(path)
     except OSError:
@@ -109,7 +112,7 @@ def _look(path: Path) -> os.stat_result | None:
 
 
 def _effect(path: str, before: os.stat_result | None, after: os.stat_result | None) -> tuple[str, ...]:
-    """What an lstat(2) before and after says, as words."""
+    """Describe a path's final state and what has changed, from its lstat(2) results before and after the calls."""
     if after is None:
         return (path, "gone" if before is not None else "never was")
     size = "" if stat.S_ISDIR(after.st_mode) else f"size {after.st_size}"
@@ -128,32 +131,35 @@ def outcome_of(call: Callable[[], object]) -> str:
         return errno.errorcode[error.errno or 0]
 
 
-def _built(jobs: Sequence[Job]) -> None:
+def _build_trees(jobs: Sequence[Job]) -> None:
     os.umask(0)
     os.setgroups([])
     for folder, case in jobs:
         _make(folder, case)
 
 
-def _called(jobs: Sequence[Job]) -> list[dict[str, str]]:
-    """The results of calls that one identity makes, one after another."""
-    who = jobs[0][1].who
+def _run_calls(jobs: Sequence[Job]) -> list[dict[str, str]]:
+    """Switch to the identity that the jobs share, make their calls in order, and return the results."""
+    actor = jobs[0][1].who
     os.umask(0o022)
-    os.setgroups(who.groups)
-    os.setresgid(who.gid, who.gid, who.gid)
-    os.setresuid(who.uid, who.uid, who.uid)
+    os.setgroups(actor.groups)
+    os.setresgid(actor.gid, actor.gid, actor.gid)
+    os.setresuid(actor.uid, actor.uid, actor.uid)
     results = []
     for folder, case in jobs:
-        found = {}
+        case_results = {}
         for name, call in case.calls.items():
             os.chdir(folder)
-            found[name] = outcome_of(call)
-        results.append(found)
+            case_results[name] = outcome_of(call)
+        results.append(case_results)
     return results
 
 
 def _in_children(work: Callable[[Sequence[Job]], Any], parts: Sequence[Sequence[Job]]) -> list[Any]:
-    """Side by side, since a change that is waited for leaves the machine free."""
+    """Run `work` on each part in a forked child, and return the results.
+
+    The children run concurrently, because the machine would otherwise be idle while a change waits for its reply.
+    """
     children = [Fork(partial(work, jobs)) for jobs in parts]
     return [child.result() for child in children]
 
@@ -163,35 +169,49 @@ def _watched(case: Case, extra: Iterable[str]) -> list[str]:
 
 
 def observe(root: Path, cases: Sequence[Case], *, through: Path | None = None, new: Sequence[str] = ("new",)) -> list[Outcome]:
-    """Every case's outcome. `through`: the way on which the calls find `root` (another mount of it). `new`: names that a call
-    may make."""
+    """Run the cases below `root`, and return their outcomes.
+
+    If `through` is given, the calls use that path to `root`, on another mount. `new` lists the names that a call may create.
+    """
     root.mkdir(exist_ok=True)
     root.chmod(0o755)
     folders = [root / str(number) for number in range(len(cases))]
     jobs = list(zip(folders, cases, strict=True))
-    _in_children(_built, [jobs[start::BUILDERS] for start in range(BUILDERS)])
-    _await_another_time(root)
+    _in_children(_build_trees, [jobs[start::BUILDERS] for start in range(BUILDERS)])
+    _wait_for_clock_tick(root)
     watched = [_watched(case, new) for case in cases]
-    before = [[_look(folder / path) for path in paths] for folder, paths in zip(folders, watched, strict=True)]
+    before = [[_lstat_or_none(folder / path) for path in paths] for folder, paths in zip(folders, watched, strict=True)]
     parts = [
-        [number for number, case in enumerate(cases) if case.who == who][start::2]
-        for who in dict.fromkeys(case.who for case in cases)
+        [number for number, case in enumerate(cases) if case.who == actor][start::2]
+        for actor in dict.fromkeys(case.who for case in cases)
         for start in range(2)
     ]
     parts = [part for part in parts if part]
-    found = _in_children(_called, [[((through or root) / str(number), cases[number]) for number in part] for part in parts])
-    results = {n: result for part, said in zip(parts, found, strict=True) for n, result in zip(part, said, strict=True)}
+    child_results = _in_children(
+        _run_calls, [[((through or root) / str(number), cases[number]) for number in part] for part in parts]
+    )
+    results = {
+        n: result
+        for part, part_results in zip(parts, child_results, strict=True)
+        for n, result in zip(part, part_results, strict=True)
+    }
     return [
         Outcome(
             results[number],
-            tuple(_effect(path, was, _look(folders[number] / path)) for path, was in zip(paths, before[number], strict=True)),
+            tuple(
+                _effect(path, old_stat, _lstat_or_none(folders[number] / path))
+                for path, old_stat in zip(paths, before[number], strict=True)
+            ),
         )
         for number, paths in enumerate(watched)
     ]
 
 
-def _await_another_time(root: Path) -> None:
-    """A local file system's clock ticks every few milliseconds: a change from here on has another time than any before."""
+def _wait_for_clock_tick(root: Path) -> None:
+    """Wait until new changes get later timestamps than all earlier ones.
+
+    A local file system's clock ticks only every few milliseconds.
+    """
     probe = root / "probe"
     probe.touch()
     first = probe.stat().st_ctime_ns
@@ -205,15 +225,15 @@ def _await_another_time(root: Path) -> None:
 
 
 def differences(cases: Sequence[Case], ours: Sequence[Outcome], local: Sequence[Outcome]) -> list[str]:
-    """One line for everything in which the two file systems do not agree."""
-    found = []
-    for case, one, other in zip(cases, ours, local, strict=True):
-        who = f"{case.name} as {case.who.name}"
-        for call, result in one.results.items():
-            if result != other.results[call]:
-                found.append(f"{call}: {who}: KeelFS gives {result}, the local file system {other.results[call]}")
-        for mine, theirs in zip(one.effects, other.effects, strict=True):
-            if mine != theirs:
+    """Return one line for each result or effect in which the two file systems differ."""
+    lines = []
+    for case, our_outcome, local_outcome in zip(cases, ours, local, strict=True):
+        label = f"{case.name} as {case.who.name}"
+        for call, result in our_outcome.results.items():
+            if result != local_outcome.results[call]:
+                lines.append(f"{call}: {label}: KeelFS gives {result}, the local file system {local_outcome.results[call]}")
+        for our_effect, local_effect in zip(our_outcome.effects, local_outcome.effects, strict=True):
+            if our_effect != local_effect:
                 calls = "/".join(case.calls) if len(case.calls) < 4 else f"{len(case.calls)} calls"
-                found.append(f"{calls}: {who}: {' '.join(mine)} | the local file system: {' '.join(theirs)}")
-    return found
+                lines.append(f"{calls}: {label}: {' '.join(our_effect)} | the local file system: {' '.join(local_effect)}")
+    return lines

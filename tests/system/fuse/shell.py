@@ -8,8 +8,8 @@ from pathlib import Path
 
 
 def sh(script: str, cwd: Path, **env: str) -> str:
-    """Run a shell script that must succeed; what it printed."""
-    done = subprocess.run(
+    """Run a shell script, assert that it succeeds, and return its standard output."""
+    process = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", script],
         cwd=cwd,
         env={**os.environ, **env},
@@ -18,5 +18,5 @@ def sh(script: str, cwd: Path, **env: str) -> str:
         errors="surrogateescape",
         timeout=280,
     )
-    assert done.returncode == 0, f"exit {done.returncode}\n{done.stdout[-2000:]}{done.stderr[-2000:]}"
-    return done.stdout
+    assert process.returncode == 0, f"exit {process.returncode}\n{process.stdout[-2000:]}{process.stderr[-2000:]}"
+    return process.stdout

@@ -1,7 +1,7 @@
-"""One system call on a mount, by name: `python stuck_calls.py CALL DIRECTORY`.
+"""Makes one named system call on a mount: `python stuck_calls.py CALL DIRECTORY`.
 
-Says "ready" when everything that the call needs is open, begins when it is told to (a line on standard input), and says "done"
-when the call returns, which it does not while the servers are away.
+The program prints "ready" once everything that the call needs is open, and makes the call when it reads a line from standard
+input. It prints "done" when the call returns, which does not happen while the servers are unavailable.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ _FS_NODUMP_FL: Final = 0x40
 _SIZE: Final = 1 << 20
 
 
-def _tmpfile(at: Path) -> None:
-    os.close(os.open(at, os.O_TMPFILE | os.O_RDWR))
+def _tmpfile(folder: Path) -> None:
+    os.close(os.open(folder, os.O_TMPFILE | os.O_RDWR))
 
 
 def _allocate(file: int) -> None:
@@ -41,8 +41,8 @@ def _mapped(file: int) -> mmap.mmap:
     return page
 
 
-#: What each leaves in its directory, when it is made after all.
-LEAVE: Final = {
+#: The names that each call leaves in its directory if it does take effect.
+NAMES_AFTER: Final = {
     "unlink": {"link", "directory"},
     "rmdir": {"link", "file"},
     "rename": {"link", "directory", "new"},
@@ -50,27 +50,27 @@ LEAVE: Final = {
 }
 
 
-def calls(at: Path) -> dict[str, Callable[[], object]]:
-    """Each with a directory of its own, which holds a file, a link and an empty directory."""
-    file = os.open(at / "file", os.O_RDWR)
+def calls(folder: Path) -> dict[str, Callable[[], object]]:
+    """Return the calls by name. Each needs its own `folder`, which `prepare` creates."""
+    file = os.open(folder / "file", os.O_RDWR)
     return {
-        "lookup": lambda: os.path.exists(at / "unknown"),
+        "lookup": lambda: os.path.exists(folder / "unknown"),
         "stat": lambda: os.stat(file),
-        "chmod": lambda: os.chmod(at / "file", 0o600),
+        "chmod": lambda: os.chmod(folder / "file", 0o600),
         "truncate": lambda: os.ftruncate(file, 5),
         "utimens": lambda: os.utime(file, (1, 1)),
-        "readlink": lambda: os.readlink(at / "link"),
-        "symlink": lambda: os.symlink("there", at / "new"),
-        "mknod": lambda: os.mkfifo(at / "new"),
-        "mkdir": lambda: os.mkdir(at / "new"),
-        "unlink": lambda: os.unlink(at / "file"),
-        "rmdir": lambda: os.rmdir(at / "directory"),
-        "rename": lambda: os.rename(at / "file", at / "new"),
-        "link": lambda: os.link(at / "file", at / "new"),
-        "open": lambda: os.open(at / "file", os.O_RDWR),
-        "open_truncating": lambda: os.open(at / "file", os.O_WRONLY | os.O_TRUNC),
-        "create": lambda: os.open(at / "new", os.O_CREAT | os.O_EXCL | os.O_WRONLY),
-        "tmpfile": lambda: _tmpfile(at),
+        "readlink": lambda: os.readlink(folder / "link"),
+        "symlink": lambda: os.symlink("there", folder / "new"),
+        "mknod": lambda: os.mkfifo(folder / "new"),
+        "mkdir": lambda: os.mkdir(folder / "new"),
+        "unlink": lambda: os.unlink(folder / "file"),
+        "rmdir": lambda: os.rmdir(folder / "directory"),
+        "rename": lambda: os.rename(folder / "file", folder / "new"),
+        "link": lambda: os.link(folder / "file", folder / "new"),
+        "open": lambda: os.open(folder / "file", os.O_RDWR),
+        "open_truncating": lambda: os.open(folder / "file", os.O_WRONLY | os.O_TRUNC),
+        "create": lambda: os.open(folder / "new", os.O_CREAT | os.O_EXCL | os.O_WRONLY),
+        "tmpfile": lambda: _tmpfile(folder),
         "read": lambda: os.read(file, _SIZE),
         "write_and_exit": lambda: _written(file) and os._exit(0),
         "write_and_close": lambda: os.close(_written(file)),
@@ -79,11 +79,11 @@ def calls(at: Path) -> dict[str, Callable[[], object]]:
         "map_and_wait": lambda: _mapped(file) and sys.stdin.readline(),
         "map_and_sync": lambda: _mapped(file).flush(),
         "setxattr": lambda: os.setxattr(file, "user.name", b"value"),
-        "getxattr": lambda: os.getxattr(at / "file", "user.other"),
+        "getxattr": lambda: os.getxattr(folder / "file", "user.other"),
         "removexattr": lambda: os.removexattr(file, "user.old"),
         "listxattr": lambda: os.listxattr(file),
-        "listdir": lambda: os.listdir(at),
-        "statvfs": lambda: os.statvfs(at),
+        "listdir": lambda: os.listdir(folder),
+        "statvfs": lambda: os.statvfs(folder),
         "allocate": lambda: _allocate(file),
         "copy_range": lambda: os.copy_file_range(file, file, 1000, 0, 5001),
         "seek": lambda: os.lseek(file, 0, os.SEEK_HOLE),
@@ -95,13 +95,13 @@ def calls(at: Path) -> dict[str, Callable[[], object]]:
     }
 
 
-def prepare(at: Path) -> None:
-    """What the calls need."""
-    at.mkdir()
-    (at / "file").write_bytes(b"0123456789" * 1000)
-    os.setxattr(at / "file", "user.old", b"value")
-    (at / "link").symlink_to("file")
-    (at / "directory").mkdir()
+def prepare(folder: Path) -> None:
+    """Create a directory with the file, the symlink and the empty directory that the calls use."""
+    folder.mkdir()
+    (folder / "file").write_bytes(b"0123456789" * 1000)
+    os.setxattr(folder / "file", "user.old", b"value")
+    (folder / "link").symlink_to("file")
+    (folder / "directory").mkdir()
 
 
 def main(name: str, folder: str) -> None:

@@ -1,6 +1,6 @@
-"""Access control lists on a mount beside a local file system: the same calls, and then the same modes, lists and rights.
+"""Compares ACLs on a mount and on a local file system: the same calls must give the same modes, ACLs and rights.
 
-The table is acl_cases.py's. Programs that carry lists (setfacl, cp, rsync, tar) follow, compared the same way.
+The cases are in acl_cases.py. Programs that handle ACLs (setfacl, cp, rsync, tar) are compared in the same way.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 from tests.kit.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import BOB, USERS, as_user
-from tests.system.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
+from tests.system.fuse.acl_cases import ACLS, CASES, Case, ask_as, rights, supports_acls
 from tests.system.fuse.shell import sh
 
 pytestmark = pytest.mark.full
@@ -30,17 +30,17 @@ GROUPS = sorted({case.name.split()[0] for case in CASES})
 
 @pytest.fixture(scope="module")
 def local(scratch: Path) -> Iterator[Path]:
-    """A directory on the local disk, when that has ACLs."""
+    """A directory on the local disk. Skips the test if that file system has no ACLs."""
     with tempfile.TemporaryDirectory(dir=scratch) as folder:
         path = Path(folder)
         path.chmod(0o755)
-        if not has_lists(path):
+        if not supports_acls(path):
             pytest.skip(f"{scratch} is on a file system without ACLs: there is nothing to compare with")
         yield path
 
 
 def run(case: Case, here: Path) -> Any:
-    """The act's answer, "E..." when it fails."""
+    """Run a case in the new directory `here`, and return its result or the name of its errno."""
     here.mkdir()
     here.chmod(0o755)
     try:
@@ -56,42 +56,42 @@ def attribute(path: Path, name: str) -> str:
         return errno.errorcode[error.errno or errno.EIO]
 
 
-_ASKERS: list[ProcessPoolExecutor] = []
+_USER_PROCESSES: list[ProcessPoolExecutor] = []
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _askers() -> Iterator[None]:
-    """A process for each of USERS. Forking the worker three times for each case took longer than the cases."""
+    """Keep a process for each of USERS. Forking the worker three times per case would take longer than the cases do."""
     with contextlib.ExitStack() as stack:
         context = multiprocessing.get_context("spawn")
-        _ASKERS[:] = [stack.enter_context(ProcessPoolExecutor(1, context, ask_as, (user,))) for user in USERS]
+        _USER_PROCESSES[:] = [stack.enter_context(ProcessPoolExecutor(1, context, ask_as, (user,))) for user in USERS]
         yield
 
 
-def remains(here: Path) -> dict[str, Any]:
-    """Everything there is to say about what lies below."""
+def describe_tree(here: Path) -> dict[str, Any]:
+    """Return the mode, owners, ACLs and each user's rights for every path below `here`."""
     paths = sorted(here.rglob("*"))
-    allowed = [asker.submit(rights, paths).result() for asker in _ASKERS]
-    found = {}
+    allowed = [process.submit(rights, paths).result() for process in _USER_PROCESSES]
+    descriptions = {}
     for number, path in enumerate(paths):
         status = path.lstat()
-        lists = [name for name in os.listxattr(path, follow_symlinks=False) if name in (ACCESS, DEFAULT)]
-        found[str(path.relative_to(here))] = (
+        acl_names = [name for name in os.listxattr(path, follow_symlinks=False) if name in (ACCESS, DEFAULT)]
+        descriptions[str(path.relative_to(here))] = (
             f"{status.st_mode:o} {status.st_uid}:{status.st_gid}",
-            sorted(lists),
+            sorted(acl_names),
             attribute(path, ACCESS),
             attribute(path, DEFAULT),
-            [one[number] for one in allowed],
+            [user_rights[number] for user_rights in allowed],
         )
-    return found
+    return descriptions
 
 
-def test_there_are_cases_enough() -> None:
+def test_the_acl_table_has_at_least_200_uniquely_named_cases() -> None:
     assert len({case.name for case in CASES}) == len(CASES) >= 200
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_the_same_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
+def test_acls_behave_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
     compare(here, local, group)
 
 
@@ -105,16 +105,16 @@ def through_pyfuse3(module_home: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("group", [group for group in GROUPS if group != "birth"])  # those cases set a umask
 def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, local: Path, group: str) -> None:
-    before = os.umask(0)
+    old_umask = os.umask(0)
     try:
         compare(through_pyfuse3 / group, local, group)
     finally:
-        os.umask(before)
+        os.umask(old_umask)
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DIRECT, os.O_TRUNC], ids=["cached", "append", "direct", "truncate"])
 def test_a_write_through_the_pyfuse3_driver_clears_set_id_bits(through_pyfuse3: Path, flags: int) -> None:
-    """The kernel sends a chmod in the writer's name before a cached write, and nothing before a direct one."""
+    """The kernel sends a chmod with the writer's credentials before a cached write, but none before a direct write."""
     (path := through_pyfuse3 / f"set-id-{flags}").touch()
     path.chmod(0o6777)
     data = b"" if flags == os.O_TRUNC else b"x"
@@ -140,24 +140,24 @@ def test_the_pyfuse3_driver_applies_the_umask_to_an_inherited_acl(through_pyfuse
 
 def compare(here: Path, local: Path, group: str) -> None:
     """Run a group of cases on a mount and on the local disk."""
-    beside = Path(tempfile.mkdtemp(dir=local))
+    local_root = Path(tempfile.mkdtemp(dir=local))
     cases = [case for case in CASES if case.name.split()[0] == group]
-    found = []
-    for root in (here, beside):
+    outcomes = []
+    for root in (here, local_root):
         root.mkdir(exist_ok=True)
         root.chmod(0o755)
         answers = [run(case, root / str(number)) for number, case in enumerate(cases)]
-        found.append((answers, remains(root)))
-    (mount, mount_left), (disk, disk_left) = found
-    assert dict(zip(cases, mount, strict=True)) == dict(zip(cases, disk, strict=True))
-    differing = [path for path in mount_left.keys() | disk_left.keys() if mount_left.get(path) != disk_left.get(path)]
-    told = [f"{cases[int(path.split('/')[0])].name}: {mount_left.get(path)} {disk_left.get(path)}" for path in differing]
-    assert not told, "\n".join(sorted(told))
+        outcomes.append((answers, describe_tree(root)))
+    (mount_results, mount_tree), (disk_results, disk_tree) = outcomes
+    assert dict(zip(cases, mount_results, strict=True)) == dict(zip(cases, disk_results, strict=True))
+    differing = [path for path in mount_tree.keys() | disk_tree.keys() if mount_tree.get(path) != disk_tree.get(path)]
+    mismatches = [f"{cases[int(path.split('/')[0])].name}: {mount_tree.get(path)} {disk_tree.get(path)}" for path in differing]
+    assert not mismatches, "\n".join(sorted(mismatches))
 
 
 # --- programs ---------------------------------------------------------------------------------------------------------
 
-#: A tree with lists of every kind; the same on each side.
+#: Creates a tree with ACLs of every kind.
 _TREE = """
     mkdir -p t/a/b; echo 1 > t/f; echo 2 > t/a/g; echo 3 > t/a/b/h; ln -s f t/l; chmod 640 t/a/g; mkfifo t/p
     setfacl -m u:4101:rw,g:4202:r t/f
@@ -165,16 +165,16 @@ _TREE = """
     setfacl -R -m u:4103:rX t/a
     umask 077; echo 4 > t/a/new; mkdir t/a/sub; chmod 700 t/a/b
 """
-#: What both sides must say the same, of a tree {0}.
-_LOOK = """
+#: Describes the tree {0}. The output must be equal on both file systems.
+_DESCRIBE = """
     find {0} ! -type l -print0 | sort -z | xargs -0 getfacl -n -p | sed 's/^# file: .*/# file/'
     find {0} -printf '%P %m %U:%G %y\\n' | sort
     ls -lR {0} | grep -v '^total' | cut -c1-11
 """
 
 
-def both(script: str, here: Path, local: Path) -> str:
-    """Run it on both sides; what it printed there, which must be the same."""
+def run_on_both(script: str, here: Path, local: Path) -> str:
+    """Run a script on both file systems, assert that the outputs are equal, and return the output."""
     printed = [sh(script, side) for side in (here, local)]
     assert printed[0] == printed[1]
     return printed[0]
@@ -182,16 +182,16 @@ def both(script: str, here: Path, local: Path) -> str:
 
 @pytest.fixture
 def sides(here: Path, local: Path) -> tuple[Path, Path]:
-    beside = Path(tempfile.mkdtemp(dir=local))
-    for side in (here, beside):
+    local_root = Path(tempfile.mkdtemp(dir=local))
+    for side in (here, local_root):
         side.chmod(0o755)
         sh(_TREE, side)
-    return here, beside
+    return here, local_root
 
 
 @pytest.mark.needs("setfacl", "getfacl")
-def test_setfacl_and_getfacl(sides: tuple[Path, Path]) -> None:
-    printed = both(_LOOK.format("t"), *sides)
+def test_setfacl_and_getfacl_behave_as_on_a_local_file_system(sides: tuple[Path, Path]) -> None:
+    printed = run_on_both(_DESCRIBE.format("t"), *sides)
     assert "-rw-rw----+" not in printed
     assert "user:4103:r-x" in printed
     for change in (
@@ -205,13 +205,13 @@ def test_setfacl_and_getfacl(sides: tuple[Path, Path]) -> None:
         "chmod g-rwx t/a; chmod -R u+rwX,o-rwx t",
         "setfacl -R -b -k t",
     ):
-        both(f"{change}\n{_LOOK.format('t')}", *sides)
+        run_on_both(f"{change}\n{_DESCRIBE.format('t')}", *sides)
 
 
 @pytest.mark.needs("setfacl", "getfacl")
-def test_lists_are_written_down_and_restored(sides: tuple[Path, Path]) -> None:
-    before = both(_LOOK.format("t"), *sides)
-    restored = both(f"getfacl -R -n t > acls; setfacl -R -b t; setfacl --restore=acls\n{_LOOK.format('t')}", *sides)
+def test_setfacl_restores_the_acls_that_getfacl_saved(sides: tuple[Path, Path]) -> None:
+    before = run_on_both(_DESCRIBE.format("t"), *sides)
+    restored = run_on_both(f"getfacl -R -n t > acls; setfacl -R -b t; setfacl --restore=acls\n{_DESCRIBE.format('t')}", *sides)
     assert restored == before
 
 
@@ -226,24 +226,24 @@ def test_lists_are_written_down_and_restored(sides: tuple[Path, Path]) -> None:
         "mv t u; cp -a u t",
     ],
 )
-def test_copies_keep_lists(sides: tuple[Path, Path], copy: str) -> None:
-    before = both(_LOOK.format("t"), *sides)
-    after = both(f"{copy}\n{_LOOK.format('u')}", *sides)
+def test_cp_rsync_and_tar_preserve_acls(sides: tuple[Path, Path], copy: str) -> None:
+    before = run_on_both(_DESCRIBE.format("t"), *sides)
+    after = run_on_both(f"{copy}\n{_DESCRIBE.format('u')}", *sides)
     assert after.replace("\nu:\n", "\nt:\n").replace("u/", "t/") == before.replace("\nu:\n", "\nt:\n")
 
 
 @pytest.mark.needs("setfacl", "getfacl", "rsync")
-def test_rsync_carries_lists_between_the_two(sides: tuple[Path, Path]) -> None:
+def test_rsync_preserves_acls_between_a_mount_and_a_local_disk(sides: tuple[Path, Path]) -> None:
     mount, local = sides
     for source, target in ((mount, local), (local, mount)):
         sh('rsync -aHAX --delete "$S/" copy', target, S=str(source / "t"))
         differences = sh('rsync -aHAXc --delete --dry-run --itemize-changes "$S/" copy', target, S=str(source / "t"))
         assert differences == ""
-        assert sh(_LOOK.format("copy"), target).replace("copy", "t") == sh(_LOOK.format("t"), source)
+        assert sh(_DESCRIBE.format("copy"), target).replace("copy", "t") == sh(_DESCRIBE.format("t"), source)
 
 
 @pytest.mark.needs("setfacl")
-def test_ls_marks_what_has_a_list(here: Path) -> None:
+def test_ls_marks_files_with_an_acl(here: Path) -> None:
     sh("umask 022; touch a b; setfacl -m u:4101:r a", here)
     assert sh("ls -l a b | cut -c1-11", here) == "-rw-r--r--+\n-rw-r--r-- \n"
 
@@ -251,13 +251,13 @@ def test_ls_marks_what_has_a_list(here: Path) -> None:
 # --- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def test_lists_survive_a_remount(cluster: Cluster, here: Path) -> None:
+def test_acls_survive_a_remount(cluster: Cluster, here: Path) -> None:
     (here / "d").mkdir()
-    os.setxattr(here / "d", DEFAULT, to_bytes(LISTS["both"]))
+    os.setxattr(here / "d", DEFAULT, to_bytes(ACLS["both"]))
     (here / "d/f").write_bytes(b"x")
-    before = remains(here)
+    before = describe_tree(here)
     second = cluster.mount("again")
     try:
-        assert remains(second / here.name) == before
+        assert describe_tree(second / here.name) == before
     finally:
         cluster.unmount("again")

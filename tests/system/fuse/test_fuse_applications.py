@@ -1,5 +1,7 @@
-"""Applications whose data must survive, and programs on two mounts of one volume at once: PostgreSQL, sqlite, git, make, rsync,
-tar, a wheel build. Small programs on one mount are in test_fuse_programs.py.
+"""Real applications on mounts: PostgreSQL, sqlite, git, make, rsync, tar and a wheel build.
+
+The tests check that data survives a crash, and that programs work on two mounts of one volume at once. Small programs on one
+mount are in test_fuse_programs.py.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ def pair(module_home: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def sides(pair: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[Path, Path]]:
-    """A fresh directory, as both mounts name it."""
+    """The paths of a fresh directory on both mounts."""
     a, b = (pair.home / mount / request.node.name for mount in ("a", "b"))
     a.mkdir()
     wait_for(b.exists, "the directory on the other mount")
@@ -49,9 +51,9 @@ def sides(pair: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[Path,
 
 
 def postgres_programs() -> Path | None:
-    """Where Debian puts initdb and postgres; the newest version."""
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[4]))
-    return found[-1].parent if found else None
+    """Return Debian's directory with the newest initdb and postgres, or None if there is none."""
+    candidates = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[4]))
+    return candidates[-1].parent if candidates else None
 
 
 POSTGRES = postgres_programs()
@@ -59,7 +61,7 @@ needs_postgres = pytest.mark.needs(str(POSTGRES / "initdb") if POSTGRES else "in
 
 
 class Postgres:
-    """One database server with its data on the mount, run by the user `postgres`; its socket on a local disk."""
+    """A database server that runs as the user `postgres`, with its data on the mount and its socket on a local disk."""
 
     def __init__(self, data: Path, sockets: Path) -> None:
         assert POSTGRES is not None
@@ -74,18 +76,20 @@ class Postgres:
         self.run("initdb", "-D", data, "--auth=trust", "--no-sync", "--data-checksums")
 
     def command(self, program: str, *arguments: object) -> list[str]:
-        """As the user postgres, by a program that ends by running it in its own place."""
-        who = ("setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups")
-        return [*who, str(self.bin / program), *map(str, arguments)]
+        """Return the command line that runs `program` as the user postgres. setpriv execs the program, so the PID is the
+        program's.
+        """
+        as_postgres = ("setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups")
+        return [*as_postgres, str(self.bin / program), *map(str, arguments)]
 
     def run(self, program: str, *arguments: object, timeout: float = 250) -> str:
-        done = subprocess.run(
+        process = subprocess.run(
             self.command(program, *arguments), capture_output=True, text=True, timeout=timeout, cwd=self.sockets, env=self.env
         )
-        assert done.returncode == 0, f"{program}: {done.stdout[-1500:]}{done.stderr[-1500:]}{self.said()[-3000:]}"
-        return done.stdout
+        assert process.returncode == 0, f"{program}: {process.stdout[-1500:]}{process.stderr[-1500:]}{self.log_text()[-3000:]}"
+        return process.stdout
 
-    def said(self) -> str:
+    def log_text(self) -> str:
         return self.log.read_text() if self.log.exists() else ""
 
     def start(self) -> None:
@@ -94,37 +98,39 @@ class Postgres:
         with open(self.log, "ab") as log:
             self.child = subprocess.Popen(self.command("postgres", "-D", self.data, *options), stderr=log, cwd=self.sockets)
         self.starts += 1
-        wait_for(lambda: self.said().count("ready to accept connections") == self.starts, "the database server", 250)
+        wait_for(lambda: self.log_text().count("ready to accept connections") == self.starts, "the database server", 250)
 
-    def ask(self, query: str) -> str:
+    def query(self, query: str) -> str:
         return self.run("psql", "-X", "-A", "-t", "-c", query).strip()
 
     def kill(self) -> None:
-        """SIGKILL to the server and all that it forked."""
+        """Send SIGKILL to the server and all its children."""
         forked = subprocess.run(["pgrep", "-P", str(self.child.pid)], capture_output=True, text=True, check=False).stdout
-        for one in (self.child.pid, *map(int, forked.split())):
+        for pid in (self.child.pid, *map(int, forked.split())):
             with contextlib.suppress(ProcessLookupError):
-                os.kill(one, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
         self.child.wait()
 
     def stop(self) -> None:
         if self.child is not None and self.child.poll() is None:
             self.child.send_signal(signal.SIGINT)
-            assert self.child.wait(250) == 0, self.said()
+            assert self.child.wait(250) == 0, self.log_text()
 
 
 @needs_postgres
 @pytest.mark.budget(full_s=10)
-def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path, budget: Budget) -> None:
-    """Transactions from four connections; the server is killed under them, recovers, and has every one that was acknowledged.
-    Each is written down outside, by the client, after its COMMIT returned."""
+def test_postgres_keeps_all_acknowledged_commits_after_a_kill(here: Path, home: Path, budget: Budget) -> None:
+    """After a pgbench run with four connections, the server is killed while a client inserts rows.
+
+    The test records each row once its COMMIT has returned, and expects all recorded rows after the recovery.
+    """
     home.chmod(0o755)
     server = Postgres(here / "data", home / "sockets")
     server.start()
     try:
         server.run("pgbench", "-i", "-q", "-s", "1")
         server.run("pgbench", "-c", "4", "-j", "2", "-T", max(3, round(budget.seconds)))
-        server.ask("create table acknowledged (n integer primary key)")
+        server.query("create table acknowledged (n integer primary key)")
         acknowledged: list[int] = []
         killed = threading.Event()
         client = subprocess.Popen(
@@ -165,13 +171,13 @@ def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, 
             with contextlib.suppress(BrokenPipeError):
                 stream.close()
         server.start()
-        assert "database system was not properly shut down" in server.said()
-        present = {int(line) for line in server.ask("select n from acknowledged").split()}
+        assert "database system was not properly shut down" in server.log_text()
+        present = {int(line) for line in server.query("select n from acknowledged").split()}
         assert set(acknowledged) <= present
         assert present <= set(range(len(acknowledged) + 1))
         sums = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)"
-        assert server.ask(sums) == "t"
-        assert server.ask("select count(*) from pgbench_accounts") == "100000"
+        assert server.query(sums) == "t"
+        assert server.query("select count(*) from pgbench_accounts") == "100000"
     finally:
         server.stop()
     server.run("pg_checksums", "--check", "-D", server.data)
@@ -189,7 +195,7 @@ for n in range(100000):
 """
 
 
-def test_sqlite_with_a_log_keeps_the_commits_of_four_killed_processes(here: Path) -> None:
+def test_sqlite_in_wal_mode_keeps_the_commits_of_four_killed_processes(here: Path) -> None:
     path = here / "data.db"
     database = sqlite3.connect(path)
     assert database.execute("pragma journal_mode=wal").fetchone() == ("wal",)
@@ -239,7 +245,7 @@ def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
 
 
 @pytest.mark.needs("gcc", "make")
-def test_make_on_two_mounts_at_once(sides: tuple[Path, Path]) -> None:
+def test_concurrent_make_builds_on_two_mounts_both_succeed(sides: tuple[Path, Path]) -> None:
     """Two builds of the same sources, each into its own folder; the programs are the same and both work."""
     a, b = sides
     (a / "m.h").write_text("".join(f"int f{n}(void);\n" for n in range(12)))
@@ -254,11 +260,11 @@ def test_make_on_two_mounts_at_once(sides: tuple[Path, Path]) -> None:
     wait_for((b / "Makefile").exists, "the sources on the other mount")
     builds = [
         subprocess.Popen(["make", "-s", "-j2", f"OUT={out}"], cwd=side, stderr=subprocess.PIPE)
-        for side, out in ((a, made(a, "out-a")), (b, made(b, "out-b")))
+        for side, out in ((a, make_directory(a, "out-a")), (b, make_directory(b, "out-b")))
     ]
     for build in builds:
-        _, said = build.communicate(timeout=250)
-        assert build.returncode == 0, said
+        _, stderr = build.communicate(timeout=250)
+        assert build.returncode == 0, stderr
     wait_for((a / "out-b/prog").exists, "the other mount's program")
     assert sh("out-a/prog; echo; out-b/prog", a).split() == ["66", "66"]
     assert (a / "out-b/m3.o").read_bytes() == (b / "out-a/m3.o").read_bytes()
@@ -266,7 +272,7 @@ def test_make_on_two_mounts_at_once(sides: tuple[Path, Path]) -> None:
         assert "up to date" in sh(f"make OUT={out}", b)
 
 
-def made(side: Path, name: str) -> str:
+def make_directory(side: Path, name: str) -> str:
     (side / name).mkdir()
     return name
 
@@ -274,8 +280,8 @@ def made(side: Path, name: str) -> str:
 # copies
 
 
-def odd_tree(root: Path) -> Path:
-    """Modes, owners, times, hard links, symbolic links, holes, xattrs, a FIFO."""
+def make_varied_tree(root: Path) -> Path:
+    """Create a tree with various modes, owners and times, and with hard links, symlinks, holes, xattrs and a FIFO."""
     (root / "d" / "e").mkdir(parents=True)
     for number in range(60):
         path = root / "d" / f"file {number}"
@@ -297,47 +303,47 @@ def odd_tree(root: Path) -> Path:
     return root
 
 
-def acls(folder: Path) -> bool:
-    """Whether access control lists can be set there."""
+def supports_acls(folder: Path) -> bool:
+    """Return whether ACLs can be set in `folder`."""
     probe = folder / "probe"
     probe.touch()
-    done = subprocess.run(["setfacl", "-m", "u:4711:r", probe], capture_output=True, check=False)
+    process = subprocess.run(["setfacl", "-m", "u:4711:r", probe], capture_output=True, check=False)
     probe.unlink()
-    return done.returncode == 0
+    return process.returncode == 0
 
 
 @pytest.mark.needs("rsync", "setfacl")
-def test_rsync_there_and_back_leaves_nothing_to_do(here: Path, home: Path) -> None:
-    source = odd_tree(home / "source")
+def test_an_rsync_round_trip_leaves_no_differences(here: Path, home: Path) -> None:
+    source = make_varied_tree(home / "source")
     options = "-aHXS --numeric-ids"
-    if acls(here):
+    if supports_acls(here):
         sh("setfacl -m u:4711:rw,g:4712:x 'd/file 0' && setfacl -d -m u:4711:rwx d/e", source)
         options += " -A"
     (here / "copy").mkdir()
     (home / "back").mkdir()
     sh(f'rsync {options} "{source}/" "{here}/copy/" && rsync {options} "{here}/copy/" "{home}/back/"', home)
-    for one, other in ((source, here / "copy"), (here / "copy", home / "back"), (source, home / "back")):
-        assert sh(f'rsync {options} -c --delete --dry-run --itemize-changes "{one}/" "{other}/"', home) == ""
+    for original, copy in ((source, here / "copy"), (here / "copy", home / "back"), (source, home / "back")):
+        assert sh(f'rsync {options} -c --delete --dry-run --itemize-changes "{original}/" "{copy}/"', home) == ""
     assert os.stat(here / "copy/sparse").st_blocks * 512 < 1 << 20
 
 
 @pytest.mark.needs("tar", "setfacl")
-def test_tar_there_and_back_with_acls_and_xattrs(here: Path, home: Path) -> None:
-    source = odd_tree(home / "source")
-    keep = '--xattrs --xattrs-include="*" --sparse --numeric-owner'
-    if acls(here):
+def test_a_tar_round_trip_preserves_acls_and_xattrs(here: Path, home: Path) -> None:
+    source = make_varied_tree(home / "source")
+    options = '--xattrs --xattrs-include="*" --sparse --numeric-owner'
+    if supports_acls(here):
         sh("setfacl -m u:4711:rw,g:4712:x 'd/file 0' && setfacl -d -m u:4711:rwx d/e", source)
-        keep += " --acls"
-    for one, other in ((source, here / "copy"), (here / "copy", home / "back")):
-        other.mkdir()
-        sh(f'tar -C "{one}" {keep} -cf - . | tar -C "{other}" {keep} -xpf -', home)
-    look = 'find . -printf "%P %y %m %n %U %G %s %l\\n" | grep -v " d " | sort; getfattr -dhR -m - . ; getfacl -Rn .'
-    assert sh(look, source) == sh(look, here / "copy") == sh(look, home / "back")
+        options += " --acls"
+    for original, copy in ((source, here / "copy"), (here / "copy", home / "back")):
+        copy.mkdir()
+        sh(f'tar -C "{original}" {options} -cf - . | tar -C "{copy}" {options} -xpf -', home)
+    describe = 'find . -printf "%P %y %m %n %U %G %s %l\\n" | grep -v " d " | sort; getfattr -dhR -m - . ; getfacl -Rn .'
+    assert sh(describe, source) == sh(describe, here / "copy") == sh(describe, home / "back")
     sh(f'diff -r --no-dereference "{source}/d" "{home}/back/d" && cmp "{source}/sparse" "{home}/back/sparse"', home)
 
 
 def test_a_wheel_is_built_and_installed(here: Path) -> None:
-    """With the build backend that the tests' environment has."""
+    """Uses hatchling, the build backend that the test environment provides."""
     pytest.importorskip("hatchling", reason="not installed: hatchling")
     package = here / "src" / "keel_sample"
     package.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Attributes on a real mount: statx and the time of birth, and what the kernel does not pass on."""
+"""File attributes on a real mount: statx, birth times, extreme timestamps, and the flags that the kernel drops."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ def statx(path: Path, mask: int = EVERYTHING, flags: int = 0) -> Statx:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     raw = buffer.raw
-    found, _, attributes = struct.unpack_from("<IIQ", raw)
+    returned_mask, _, attributes = struct.unpack_from("<IIQ", raw)
     (mode,) = struct.unpack_from("<H", raw, 28)
     (size,) = struct.unpack_from("<Q", raw, 40)
     (attributes_mask,) = struct.unpack_from("<Q", raw, 56)
-    birth, change = (struct.unpack_from("<qI", raw, at) for at in (80, 112))
+    birth, modification = (struct.unpack_from("<qI", raw, offset) for offset in (80, 112))
     major, minor = struct.unpack_from("<II", raw, 128)
-    btime_ns, mtime_ns = (seconds * 10**9 + nanoseconds for seconds, nanoseconds in (birth, change))
-    return Statx(found, attributes, attributes_mask, btime_ns, mtime_ns, size, mode, (major, minor))
+    btime_ns, mtime_ns = (seconds * 10**9 + nanoseconds for seconds, nanoseconds in (birth, modification))
+    return Statx(returned_mask, attributes, attributes_mask, btime_ns, mtime_ns, size, mode, (major, minor))
 
 
-def test_the_time_of_birth_is_told_and_stays(here: Path) -> None:
+def test_statx_reports_a_birth_time_that_never_changes(here: Path) -> None:
     before = time.time_ns()
     file = here / "f"
     file.write_bytes(b"one")
@@ -71,7 +71,7 @@ def test_the_time_of_birth_is_told_and_stays(here: Path) -> None:
 
 
 @pytest.mark.parametrize("flags", [0, _AT_FORCE_SYNC, _AT_DONT_SYNC], ids=["as-stat", "force-sync", "dont-sync"])
-def test_every_type_has_one(here: Path, flags: int) -> None:
+def test_statx_reports_a_birth_time_for_every_file_type(here: Path, flags: int) -> None:
     (here / "dir").mkdir()
     (here / "file").touch()
     (here / "link").symlink_to("nowhere")
@@ -79,41 +79,47 @@ def test_every_type_has_one(here: Path, flags: int) -> None:
     os.mknod(here / "null", 0o20666, os.makedev(1, 3))
     for name in ("dir", "file", "link", "fifo", "null"):
         path = here / name
-        statx(path)  # dont-sync: whoever asks not to ask the file system is told what was known before
-        told = statx(path, flags=flags)
-        known = path.lstat()
-        assert told.mask & (BASIC | BTIME) == BASIC | BTIME, name
-        assert (told.mode, told.size, told.mtime_ns) == (known.st_mode, known.st_size, known.st_mtime_ns), name
-        assert told.rdev == (os.major(known.st_rdev), os.minor(known.st_rdev)), name
-        assert abs(told.btime_ns - time.time_ns()) < 60 * 10**9, name
+        statx(path)  # fills the kernel's cache, because AT_STATX_DONT_SYNC returns only cached attributes
+        extended = statx(path, flags=flags)
+        basic = path.lstat()
+        assert extended.mask & (BASIC | BTIME) == BASIC | BTIME, name
+        assert (extended.mode, extended.size, extended.mtime_ns) == (basic.st_mode, basic.st_size, basic.st_mtime_ns), name
+        assert extended.rdev == (os.major(basic.st_rdev), os.minor(basic.st_rdev)), name
+        assert abs(extended.btime_ns - time.time_ns()) < 60 * 10**9, name
 
 
-def test_bytes_that_are_not_stored_yet_count(here: Path) -> None:
+def test_the_statx_size_includes_uncommitted_writes(here: Path) -> None:
     with (here / "f").open("wb", buffering=0) as file:
         file.write(b"x" * 70_000)
         assert statx(here / "f", flags=_AT_FORCE_SYNC).size == 70_000
 
 
-def test_the_kernel_does_not_pass_inode_flags_on(here: Path) -> None:
-    """The reply to STATX has the flags (tests/unit/fuseclient/kernel/test_fuse_codec.py). Linux 7.3 takes basic attributes and
-    btime from it, and drops the rest. When this fails, a newer kernel takes more: correct docs/reference/filesystem.md."""
+def test_the_kernel_drops_inode_flags_from_statx_replies(here: Path) -> None:
+    """The mount's reply to STATX includes the flags (tests/unit/fuseclient/kernel/test_fuse_codec.py).
+
+    Linux 7.3 uses only the basic attributes and btime from it. If this test fails, a newer kernel uses more, and
+    docs/reference/filesystem.md needs an update.
+    """
     file = here / "f"
     file.touch()
     set_flags(file, IMMUTABLE)
     try:
-        told = statx(file, flags=_AT_FORCE_SYNC)
+        status = statx(file, flags=_AT_FORCE_SYNC)
     finally:
         set_flags(file, 0)
-    assert not told.attributes & ATTR_IMMUTABLE
-    assert not told.attributes_mask & ATTR_IMMUTABLE
+    assert not status.attributes & ATTR_IMMUTABLE
+    assert not status.attributes_mask & ATTR_IMMUTABLE
 
 
 FAR_TIMES = [2**62 * 10**9 + 123456789, -(2**62) * 10**9 - 1, (2**63 - 1) * 10**9, -(2**63) * 10**9, 2**63, -(2**63) - 1]
 
 
 @pytest.mark.parametrize("far_ns", FAR_TIMES)
-def test_any_time_of_64_bit_seconds_is_kept(cluster: Cluster, here: Path, far_ns: int) -> None:
-    """Set by path, and through a file with unstored writes, as cp -p does; another mount and `keelfs file info` show it."""
+def test_timestamps_in_the_full_range_of_64_bit_seconds_are_preserved(cluster: Cluster, here: Path, far_ns: int) -> None:
+    """The time is set by path, and through a descriptor with uncommitted writes, as cp -p does.
+
+    Another mount and `keelfs file info` must show it.
+    """
     file, directory, link, written = (here / name for name in ("f", "d", "l", "written"))
     file.touch()
     directory.mkdir()
@@ -121,16 +127,16 @@ def test_any_time_of_64_bit_seconds_is_kept(cluster: Cluster, here: Path, far_ns
     for path in (file, directory, link):
         os.utime(path, ns=(far_ns, 5), follow_symlinks=False)
         os.utime(path, ns=(far_ns, far_ns), follow_symlinks=False)
-    with open(written, "wb") as opened:
-        opened.write(b"contents")
-        opened.flush()
-        os.utime(opened.fileno(), ns=(far_ns, far_ns))
+    with open(written, "wb") as writer:
+        writer.write(b"contents")
+        writer.flush()
+        os.utime(writer.fileno(), ns=(far_ns, far_ns))
     second = cluster.mount("second")
     try:
         for path in (file, directory, link, written):
-            for seen in (path, second / path.relative_to(cluster.mountpoint)):
-                found = seen.lstat()
-                assert (found.st_atime_ns, found.st_mtime_ns) == (far_ns, far_ns), seen
+            for mounted_path in (path, second / path.relative_to(cluster.mountpoint)):
+                status = mounted_path.lstat()
+                assert (status.st_atime_ns, status.st_mtime_ns) == (far_ns, far_ns), mounted_path
     finally:
         cluster.unmount("second")
     assert json.loads(keelfs("file", "info", "--json", file).stdout)["mtime_ns"] == far_ns

@@ -1,9 +1,10 @@
-"""Two real mounts of one volume, taken in turn, and a plain local directory, side by side: every call gives the same result,
-errno, contents and attributes.
+"""Differential test of two alternating mounts of one volume against a local directory.
 
-Hypothesis chooses the calls. What may differ is not compared: inode numbers, sizes of directories, and times that no call has
-set. Most calls run as ordinary users, so permissions are compared too. Opens do not block, since a name may be a FIFO;
-devices are left out, since the mount is nodev. A call of Linux alone that needs no more than a path is a row of LINUX_CALLS.
+Every call must give the same result, errno, contents and attributes. Hypothesis chooses the calls. Values that may legitimately
+differ are not compared: inode numbers, sizes of directories, and times that no call has set.
+
+Most calls run as ordinary users, so permissions are compared too. Opens are non-blocking, since a name may be a FIFO. Devices
+are left out, since the mount is nodev. To add a Linux-specific call that needs only a path, add a row to LINUX_CALLS.
 
 WithGrpc has one mount, and makes some of the calls through the Meta service instead.
 """
@@ -40,12 +41,12 @@ from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.waiting import wait_for
 
 USER = 65534
-#: Who calls -> the groups beside the own one.
+#: The supplementary groups of each calling uid.
 USERS = {0: [0], USER: [], 1234: [4321]}
 NAMES = st.sampled_from([b"a", b"b", b"c", b"\xff\xfe", b"n" * 255, b"n" * 256, b"."])
-#: Most calls meet something that exists; some go anywhere.
-NEAR = st.sampled_from([b"a", b"b", b"c", b"a/a", b"a/b", b"b/a"])
-PATHS = NEAR | NEAR | NEAR | st.lists(NAMES, min_size=1, max_size=3).map(b"/".join)
+#: Most calls use these few paths, which are likely to exist. The others use arbitrary paths.
+COMMON_PATHS = st.sampled_from([b"a", b"b", b"c", b"a/a", b"a/b", b"b/a"])
+PATHS = COMMON_PATHS | COMMON_PATHS | COMMON_PATHS | st.lists(NAMES, min_size=1, max_size=3).map(b"/".join)
 MODES = st.sampled_from([0o777, 0o755, 0o700, 0o644, 0o600, 0o000, 0o4755, 0o2755, 0o1777, 0o2775])
 OFFSETS = st.sampled_from([0, 1, 100, 4095, 4096, 5000, 100_000, (64 << 20) - 10, (64 << 20) + 3])
 SIZES = st.sampled_from([0, 1, 10, 4096, 4097, 70_000])
@@ -62,9 +63,9 @@ def rename_with_flags(old: bytes, new: bytes, flags: int) -> None:
 
 
 def acl(user: int, mask: int) -> bytes:
-    """An ACL as the kernel takes it, with one named user: acl(5), linux/posix_acl_xattr.h."""
-    nobody = 0xFFFFFFFF
-    entries = ((1, 6, nobody), (2, user, 1234), (4, 4, nobody), (16, mask, nobody), (32, 4, nobody))
+    """Return an ACL with one named user, in the kernel's format; see acl(5) and linux/posix_acl_xattr.h."""
+    no_id = 0xFFFFFFFF
+    entries = ((1, 6, no_id), (2, user, 1234), (4, 4, no_id), (16, mask, no_id), (32, 4, no_id))
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
@@ -76,7 +77,7 @@ def on_file(path: bytes, call: Callable[[int], Any]) -> Any:
         os.close(fd)
 
 
-#: Calls of Linux that take a path and give something to compare.
+#: Linux-specific calls that take a path and return a value to compare.
 LINUX_CALLS: dict[str, Callable[[bytes], Any]] = {
     "set an ACL": lambda path: os.setxattr(path, "system.posix_acl_access", acl(7, 7)),
     "set an ACL that the mask cuts": lambda path: os.setxattr(path, "system.posix_acl_access", acl(6, 4)),
@@ -87,29 +88,29 @@ LINUX_CALLS: dict[str, Callable[[bytes], Any]] = {
     "read an ACL": lambda path: os.getxattr(path, "system.posix_acl_access"),
     "sync": lambda path: on_file(path, os.fsync),
     "reserve space": lambda path: on_file(path, lambda fd: (os.posix_fallocate(fd, 10, 5000), os.fstat(fd).st_size)),
-    "copy within a file": lambda path: on_file(path, copied_within),
-    "lock a file twice": lambda path: locked_twice(path) if not stat.S_ISFIFO(os.stat(path).st_mode) else "no file",
+    "copy within a file": lambda path: on_file(path, copy_within),
+    "lock a file twice": lambda path: lock_twice(path) if not stat.S_ISFIFO(os.stat(path).st_mode) else "no file",
     "append twice": lambda path: append(path),
     "futimens": lambda path: on_file(path, lambda fd: os.utime(fd, ns=(5, 7))),
     "fchmod": lambda path: on_file(path, lambda fd: os.fchmod(fd, 0o6711)),
 }
 
 
-def copied_within(fd: int) -> object:
+def copy_within(fd: int) -> object:
     return os.copy_file_range(fd, fd, 50, 0, 200), os.pread(fd, 300, 0)
 
 
-def locked_twice(path: bytes) -> object:
-    """By two descriptors: a lock of the whole file keeps the other out, until it goes."""
-    with open(path, "rb") as one, open(path, "rb") as other:
-        if not stat.S_ISREG(os.fstat(one.fileno()).st_mode):
+def lock_twice(path: bytes) -> object:
+    """Report whether an exclusive flock on one descriptor excludes a second descriptor until it is released."""
+    with open(path, "rb") as first, open(path, "rb") as second:
+        if not stat.S_ISREG(os.fstat(first.fileno()).st_mode):
             return "no file"
-        fcntl.flock(one, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(first, fcntl.LOCK_EX | fcntl.LOCK_NB)
         try:
-            fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(second, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            fcntl.flock(one, fcntl.LOCK_UN)
-            fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(first, fcntl.LOCK_UN)
+            fcntl.flock(second, fcntl.LOCK_SH | fcntl.LOCK_NB)
             return "kept out"
         return "not kept out"
 
@@ -123,7 +124,7 @@ def append(path: bytes) -> object:
 
 
 class Sides:
-    """The directory, as one mount or the other names it, and the local one; one call on both."""
+    """Makes each call both in the directory on the current mount and in the local directory."""
 
     def __init__(self, mounts: tuple[Path, Path], local: Path) -> None:
         self.mounts = itertools.cycle(mounts)
@@ -135,36 +136,42 @@ class Sides:
     def roots(self) -> tuple[bytes, bytes]:
         return os.fsencode(self.ours), os.fsencode(self.local)
 
-    def take_turns(self) -> None:
-        """The other mount from now on, as soon as its kernel has heard of everything. It hears of names in order, and of the
-        contents of listings right after: so a name that it knew is gone, and then a second one."""
-        before, self.ours = self.ours, next(self.mounts)
+    def switch_mounts(self) -> None:
+        """Switch to the other mount, and wait until its kernel has processed all pending invalidations.
+
+        The kernel receives invalidations of names in order, and those of listings right after them. So it is enough to see one
+        cached name disappear, and then a second one.
+        """
+        previous, self.ours = self.ours, next(self.mounts)
         for name in ("first.mark", "second.mark"):
-            here, there = before.parent / name, self.ours.parent / name
+            here, there = previous.parent / name, self.ours.parent / name
             here.touch()
             wait_for(there.exists, "a new name on the other mount")
             here.unlink()
             wait_for(lambda path=there: not path.exists(), "the end of a name on the other mount")
 
     def both(self, call: Callable[[bytes], Any]) -> Any:
-        """`call(root)` on each side; the results, or errnos, must be equal. The result is returned."""
-        results = [self._one(call, root) for root in self.roots]
+        """Run `call(root)` on both sides, assert that the results or errnos are equal, and return the result."""
+        results = [self._call_on(call, root) for root in self.roots]
         assert results[0] == results[1], f"as uid {self.uid}: KeelFS gives {results[0]!r}, the local file system {results[1]!r}"
         return results[0]
 
     def chown_without_ids(self, path: bytes) -> None:
-        """chown(path, -1, -1). Where ext4 refuses to clear the set-id bits of another user's file, KeelFS succeeds and leaves
-        them (docs/reference/filesystem.md)."""
-        ours, local = (self._one(lambda root: os.lchown(root + b"/" + path, -1, -1), root) for root in self.roots)
+        """Compare chown(path, -1, -1), allowing for one known difference.
+
+        Where ext4 refuses to clear the set-id bits of another user's file, KeelFS succeeds and leaves them set
+        (docs/reference/filesystem.md).
+        """
+        ours, local = (self._call_on(lambda root: os.lchown(root + b"/" + path, -1, -1), root) for root in self.roots)
         if local == "OSError EPERM":
-            found = os.lstat(self.roots[1] + b"/" + path)
-            assert found.st_mode & (stat.S_ISUID | stat.S_ISGID)
-            assert self.uid not in (0, found.st_uid)
+            status = os.lstat(self.roots[1] + b"/" + path)
+            assert status.st_mode & (stat.S_ISUID | stat.S_ISGID)
+            assert self.uid not in (0, status.st_uid)
             local = None
         assert ours == local, f"as uid {self.uid}: KeelFS gives {ours!r} instead of {local!r}"
         self.both(lambda root: attributes(root + b"/" + path))
 
-    def _one(self, call: Callable[[bytes], Any], root: bytes) -> Any:
+    def _call_on(self, call: Callable[[bytes], Any], root: bytes) -> Any:
         with self._identity():
             try:
                 return call(root)
@@ -189,14 +196,14 @@ class Sides:
 
 
 def attributes(path: bytes, system: Any = os) -> tuple[object, ...]:
-    """What stat(2) says and both sides must agree on."""
-    found = system.lstat(path)
-    size = None if stat.S_ISDIR(found.st_mode) else found.st_size
-    return (stat.filemode(found.st_mode), found.st_nlink, found.st_uid, found.st_gid, size, found.st_rdev)
+    """Return the fields of lstat(2) on which both sides must agree."""
+    status = system.lstat(path)
+    size = None if stat.S_ISDIR(status.st_mode) else status.st_size
+    return (stat.filemode(status.st_mode), status.st_nlink, status.st_uid, status.st_gid, size, status.st_rdev)
 
 
 def contents(path: bytes, limit: int = 1 << 20) -> object:
-    """A file's bytes as (size, its ends), without reading a sparse gigabyte."""
+    """Return a file's size and its first and last `limit` bytes, which avoids reading all of a huge sparse file."""
     with open(path, "rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         return size, os.pread(file.fileno(), limit, 0), os.pread(file.fileno(), limit, max(0, size - limit))
@@ -207,20 +214,20 @@ def extended_attributes(path: bytes) -> dict[str, bytes]:
 
 
 def tree(root: bytes) -> list[object]:
-    """Everything below: names, attributes, contents, link targets, xattrs."""
-    found: list[object] = []
+    """Return the name, attributes, contents or link target, and xattrs of everything below `root`."""
+    entries: list[object] = []
     for folder, folders, files in os.walk(root):
         folders.sort()
         for name in sorted([*folders, *files]):
             path = os.path.join(folder, name)
             mode = os.lstat(path).st_mode
-            what: object = None
+            content: object = None
             if stat.S_ISREG(mode):
-                what = contents(path)
+                content = contents(path)
             elif stat.S_ISLNK(mode):
-                what = os.readlink(path)
-            found.append((path[len(root) :], attributes(path), what, extended_attributes(path)))
-    return found
+                content = os.readlink(path)
+            entries.append((path[len(root) :], attributes(path), content, extended_attributes(path)))
+    return entries
 
 
 class SideBySide(RuleBasedStateMachine):
@@ -244,10 +251,13 @@ class SideBySide(RuleBasedStateMachine):
 
     @rule()
     def change_mounts(self) -> None:
-        """What is open stays on the mount on which it was opened, and close-to-open promises nothing of it: it is closed."""
+        """Close all open files, and switch to the other mount.
+
+        An open file would stay on the old mount, and close-to-open consistency guarantees nothing until it is closed.
+        """
         while self.open:
             self.close_kept(0)
-        self.sides.take_turns()
+        self.sides.switch_mounts()
 
     @rule(path=PATHS, name=st.sampled_from(sorted(LINUX_CALLS)))
     def linux_call(self, path: bytes, name: str) -> None:
@@ -286,10 +296,10 @@ class SideBySide(RuleBasedStateMachine):
         def call(root: bytes) -> object:
             fd = os.open(root + b"/" + path, os.O_RDWR | os.O_NONBLOCK)
             try:
-                wrote = os.pwrite(fd, data * times, offset)
+                count = os.pwrite(fd, data * times, offset)
                 if sync:
                     os.fsync(fd)
-                return wrote, os.pread(fd, 300, max(0, offset - 100)), os.fstat(fd).st_size
+                return count, os.pread(fd, 300, max(0, offset - 100)), os.fstat(fd).st_size
             finally:
                 os.close(fd)
 
@@ -378,8 +388,8 @@ class SideBySide(RuleBasedStateMachine):
     def utimens(self, path: bytes, atime: int, mtime: int) -> None:
         def call(root: bytes) -> object:
             os.utime(root + b"/" + path, ns=(atime, mtime), follow_symlinks=False)
-            found = os.lstat(root + b"/" + path)
-            return found.st_atime_ns, found.st_mtime_ns
+            status = os.lstat(root + b"/" + path)
+            return status.st_atime_ns, status.st_mtime_ns
 
         self.both(call)
 
@@ -409,7 +419,7 @@ class SideBySide(RuleBasedStateMachine):
 
     @rule(path=PATHS)
     def keep_open(self, path: bytes) -> None:
-        """Later rules write through it after the name was renamed or removed."""
+        """Open a file and keep its descriptors, so that later rules can write to it after it was renamed or removed."""
         fds: list[int] = []
 
         def call(root: bytes) -> object:
@@ -428,8 +438,8 @@ class SideBySide(RuleBasedStateMachine):
         def call(_root: bytes) -> object:
             fd = next(pair)
             os.pwrite(fd, data, offset)
-            found = os.fstat(fd)
-            return os.pread(fd, 100, max(0, offset - 50)), found.st_size, found.st_nlink
+            status = os.fstat(fd)
+            return os.pread(fd, 100, max(0, offset - 50)), status.st_size, status.st_nlink
 
         self.both(call)
 
@@ -518,7 +528,10 @@ GRPC_SUCCESSES: dict[str, tuple[object, ...]] = {
 
 
 class WithGrpc(SideBySide):
-    """In all examples, `recalls` counts the leases recalled during gRPC calls, and `succeeded` names the calls that worked."""
+    """Adds gRPC calls to the rules.
+
+    Across all examples, `recalls` counts the leases recalled during gRPC calls, and `succeeded` names the calls that worked.
+    """
 
     client: GrpcClient
     admin: AdminClient
@@ -533,7 +546,9 @@ class WithGrpc(SideBySide):
 
     @rule(owner=st.sampled_from(sorted(USERS)), steps=GRPC_STEPS)
     def grpc_calls_in_a_leased_directory(self, owner: int, steps: list[Any]) -> None:
-        """A new directory comes with a lease, so the first call may find files that only the mount knows."""
+        """Make gRPC calls in a new directory. The mount gets a lease on it, so the first call may meet files not yet written
+        back.
+        """
         for root in (self.local, self.sides.ours):
             with contextlib.suppress(FileNotFoundError):
                 (root / "a").rename(root / f"old{self.replaced}")
@@ -549,7 +564,7 @@ class WithGrpc(SideBySide):
     @rule(steps=GRPC_STEPS, by_inode=st.booleans())
     def grpc_calls(self, steps: list[Any], by_inode: bool) -> None:
         for fd, _ in self.open:
-            os.close(os.dup(fd))  # others see a write after a close
+            os.close(os.dup(fd))  # a close makes the writes visible to other clients
         ours = self.sides.ours
         top, inode = (ours, ours.stat().st_ino) if by_inode else (ours.parent, 0)
         uid_before, umask = self.sides.uid, os.umask(0)
@@ -558,7 +573,7 @@ class WithGrpc(SideBySide):
         self.become(uid_before, umask)
 
     def _compare(self, system: GrpcOs, uid: int, name: str, arguments: tuple[object, ...]) -> None:
-        """Make a call through gRPC and locally. The mount caches its files before, and must show the change right after."""
+        """Make a call through gRPC and locally. The mount caches the affected files first, and must show the change at once."""
         paths = [argument for argument in arguments if isinstance(argument, Path)]
         followed = [path.parent for path in paths] + (paths if name in ("listdir", "chmod", "getxattr") else [])
         if any(os.path.islink(self.local / path) for path in followed):
@@ -569,29 +584,31 @@ class WithGrpc(SideBySide):
 
         def call(root: bytes) -> object:
             function = GRPC_CALLS[name][0] if root == bytes(self.local) else remote
-            result = function(*[root + b"/" + bytes(word) if isinstance(word, Path) else word for word in arguments])
+            result = function(
+                *[root + b"/" + bytes(argument) if isinstance(argument, Path) else argument for argument in arguments]
+            )
             self.succeeded.add(name)
             if name == "utime":
                 file = os.lstat(root + b"/" + bytes(paths[0]))
                 return file.st_atime_ns, file.st_mtime_ns
             return sorted(result) if isinstance(result, list) else result
 
-        def look() -> None:
+        def compare_paths() -> None:
             self.sides.uid = 0
             for path in paths:
                 self.stat(bytes(path))
                 self.listdir(bytes(path.parent))
             self.both(lambda root: extended_attributes(root + b"/" + bytes(paths[0])))
 
-        look()
+        compare_paths()
         recalled = self.admin.status().leases_recalled
         self.sides.uid = uid
         self.both(call)
         type(self).recalls += self.admin.status().leases_recalled - recalled
-        look()
+        compare_paths()
 
 
-def drive(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+def run_side_by_side(cluster: Cluster, scratch: Path, budget: Budget) -> None:
     class Machine(SideBySide):
         mounts = (cluster.mountpoint / "side", cluster.home / "second" / "side")
         local = scratch / "side"
@@ -617,20 +634,24 @@ def test_a_chown_without_ids_clears_set_id_bits_only_for_the_owner_and_root(clus
 
 
 @pytest.mark.timeout(900)
-def test_random_calls_beside_a_local_directory(cluster: Cluster, scratch: Path, budget: Budget) -> None:
-    drive(cluster, scratch, budget)
+def test_random_calls_behave_as_in_a_local_directory(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+    run_side_by_side(cluster, scratch, budget)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path, budget: Budget) -> None:
-    drive(synchronous, scratch, budget)
+def test_random_calls_in_a_sync_volume_behave_as_in_a_local_directory(
+    synchronous: Cluster, scratch: Path, budget: Budget
+) -> None:
+    run_side_by_side(synchronous, scratch, budget)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.leases
-def test_grpc_calls_beside_a_mount_with_leases(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+def test_grpc_calls_in_leased_directories_behave_as_in_a_local_directory(
+    cluster: Cluster, scratch: Path, budget: Budget
+) -> None:
     class Machine(WithGrpc):
         mounts = (cluster.mountpoint / "grpc",) * 2
         local = scratch / "grpc"

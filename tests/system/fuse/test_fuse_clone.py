@@ -22,26 +22,28 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 
-def facts(top: Path) -> list[tuple[object, ...]]:
-    """Everything that a copy has to have, in a fixed order, with the SHA-256 of files and which names are one file."""
-    found: list[tuple[object, ...]] = []
+def describe_tree(top: Path) -> list[tuple[object, ...]]:
+    """Return everything that a clone must preserve, in a fixed order: attributes, xattrs, SHA-256 of contents, and
+    hard links.
+    """
+    entries: list[tuple[object, ...]] = []
     first_names: dict[int, str] = {}
     for folder, folders, files in os.walk(top):
         folders.sort()
         for name in ["", *sorted(files)]:
             path = os.path.join(folder, name) if name else folder
             relative = os.path.relpath(path, top)
-            about = os.lstat(path)
+            status = os.lstat(path)
             content: object = None
-            if stat.S_ISLNK(about.st_mode):
+            if stat.S_ISLNK(status.st_mode):
                 content = os.readlink(path)
-            elif stat.S_ISREG(about.st_mode):
+            elif stat.S_ISREG(status.st_mode):
                 with open(path, "rb") as file:
                     content = hashlib.file_digest(file, "sha256").hexdigest()
-            extra = {one: os.getxattr(path, one, follow_symlinks=False) for one in os.listxattr(path, follow_symlinks=False)}
-            plain = (about.st_mode, about.st_uid, about.st_gid, about.st_size, about.st_rdev, about.st_mtime_ns)
-            found.append((relative, plain, content, extra, first_names.setdefault(about.st_ino, relative)))
-    return found
+            xattrs = {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
+            attributes = (status.st_mode, status.st_uid, status.st_gid, status.st_size, status.st_rdev, status.st_mtime_ns)
+            entries.append((relative, attributes, content, xattrs, first_names.setdefault(status.st_ino, relative)))
+    return entries
 
 
 def fill(top: Path) -> None:
@@ -60,39 +62,39 @@ def fill(top: Path) -> None:
     os.utime(top / "d", ns=(10**18, 10**18 + 5))
 
 
-def test_a_tree_is_cloned_with_all_it_has_and_both_live_on(cluster: Cluster, here: Path) -> None:
+def test_a_cloned_tree_equals_its_source_and_is_independent_of_it(cluster: Cluster, here: Path) -> None:
     fill(here / "src")
     subprocess.run(["sync", here], check=True)  # small files are stored in the background
-    before = facts(here / "src")
+    before = describe_tree(here / "src")
     objects = cluster.objects()
-    told = json.loads(keelfs("file", "clone", here / "src", here / "copy", "--json").stdout)
-    assert (told["ino"], told["inodes"]) == (os.stat(here / "copy").st_ino, 11)
-    assert facts(here / "copy") == before
+    report = json.loads(keelfs("file", "clone", here / "src", here / "copy", "--json").stdout)
+    assert (report["ino"], report["inodes"]) == (os.stat(here / "copy").st_ino, 11)
+    assert describe_tree(here / "copy") == before
     assert cluster.objects() == objects
-    # Each goes its own way, and what one lets go of the other keeps.
+    # Changing or removing files in one tree does not affect the other.
     with open(here / "src/d/f4", "r+b") as file:
         file.write(b"changed")
     (here / "copy/d/f3").write_bytes(b"other")
     assert (here / "src/d/f3").stat().st_size == 300_000
     subprocess.run(["rm", "-r", here / "src"], check=True)
     wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the objects of what is gone are deleted")
-    after = facts(cluster.mount("cold") / here.name / "copy")  # with an empty cache
+    after = describe_tree(cluster.mount("cold") / here.name / "copy")  # with an empty cache
     cluster.unmount("cold")
-    assert [one for one in after if one not in before] == [one for one in after if one[0] == "d/f3"]
+    assert [entry for entry in after if entry not in before] == [entry for entry in after if entry[0] == "d/f3"]
     assert len(after) == len(before)
 
 
-def test_by_url_and_what_is_refused(cluster: Cluster, here: Path) -> None:
+def test_clone_accepts_urls_and_refuses_invalid_sources_and_targets(cluster: Cluster, here: Path) -> None:
     (here / "src").mkdir()
     (here / "src/f").write_bytes(b"x" * 10_000)
-    below = f"{cluster.url}/{here.name}"
-    keelfs("file", "clone", f"{below}/src/f", f"{below}/f")
+    url = f"{cluster.url}/{here.name}"
+    keelfs("file", "clone", f"{url}/src/f", f"{url}/f")
     assert (here / "f").read_bytes() == b"x" * 10_000
 
-    def refusal(source: object, target: object, **how: object) -> tuple[int, str]:
-        done = keelfs("file", "clone", source, target, check=False, **how)
-        assert "Traceback" not in done.stderr
-        return done.returncode, done.stderr
+    def refusal(source: object, target: object, **options: object) -> tuple[int, str]:
+        process = keelfs("file", "clone", source, target, check=False, **options)
+        assert "Traceback" not in process.stderr
+        return process.returncode, process.stderr
 
     assert "exists" in refusal(here / "src", here / "f")[1]
     assert "inside its source" in refusal(here / "src", here / "src/x")[1]
@@ -102,7 +104,7 @@ def test_by_url_and_what_is_refused(cluster: Cluster, here: Path) -> None:
     assert refusal("/etc", here / "x")[0] == ExitCode.USAGE
 
 
-def test_another_user_gets_his_own_and_only_what_he_can_read(cluster: Cluster, here: Path) -> None:
+def test_a_plain_user_owns_the_clone_and_can_clone_only_readable_files(cluster: Cluster, here: Path) -> None:
     (here / "src").mkdir()
     (here / "src/f").write_bytes(b"x")
     home = here / "home"
@@ -112,7 +114,7 @@ def test_another_user_gets_his_own_and_only_what_he_can_read(cluster: Cluster, h
     for path in (home / "copy", home / "copy/f"):
         assert (path.stat().st_uid, path.stat().st_gid) == (ALICE.uid, ALICE.gid)
     (here / "src/f").chmod(0o600)
-    told = keelfs_as(ALICE, "file", "clone", here / "src", home / "again", check=False)
-    assert told.returncode == ExitCode.DENIED
-    assert f"f cannot be read by user {ALICE.uid}" in told.stderr
+    refusal = keelfs_as(ALICE, "file", "clone", here / "src", home / "again", check=False)
+    assert refusal.returncode == ExitCode.DENIED
+    assert f"f cannot be read by user {ALICE.uid}" in refusal.stderr
     assert os.listdir(home) == ["copy"]

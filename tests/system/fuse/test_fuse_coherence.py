@@ -1,7 +1,7 @@
 """Changes of one mount are visible on another within a second, although caches may keep entries for a minute.
 
-The kernel, and the process of the mount, are told to believe what they know for so long that nothing but an invalidation
-from the server can make a change seen.
+The kernel and the mount process get such long cache timeouts that only an invalidation from the server can make a change
+visible.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ import pytest
 from tests.kit.real.cluster import Cluster, Process
 from tests.kit.waiting import wait_for
 
-#: Far below what the kernel was told to keep things for, far above what a loaded machine needs.
+#: Far below the kernel's cache timeout, and far above what a loaded machine needs.
 SOON_S = 20.0
 LONG = "600s"
 
 
 class Pair:
-    """One directory as two mounts see it: `a` changes, `b` keeps."""
+    """One directory on two mounts: `a` makes the changes, and `b` has long-lived caches."""
 
     def __init__(self, a: Path, b: Path) -> None:
         self.a, self.b = a, b
@@ -36,7 +36,7 @@ class Pair:
 
 @pytest.fixture(scope="module")
 def keeping(cluster: Cluster) -> Iterator[Path]:
-    """A mount that keeps everything for as long as it is let."""
+    """A mount with very long cache timeouts."""
     caches = ("--attr-cache", LONG, "--entry-cache", LONG)
     yield cluster.mount("keeping", *caches)
     cluster.unmount("keeping")
@@ -47,8 +47,8 @@ def pair(cluster: Cluster, here: Path, keeping: Path) -> Pair:
     return Pair(here, keeping / here.relative_to(cluster.mountpoint))
 
 
-def seen(condition: Callable[[], object], what: str) -> None:
-    wait_for(condition, what, SOON_S)
+def wait_briefly_for(condition: Callable[[], object], description: str) -> None:
+    wait_for(condition, description, SOON_S)
 
 
 CHANGES: dict[str, tuple[Callable[[Path], object], Callable[[Path], object]]] = {
@@ -67,56 +67,56 @@ CHANGES: dict[str, tuple[Callable[[Path], object], Callable[[Path], object]]] = 
     "mkdir-beside": (lambda f: (f.parent / "new").mkdir(), lambda f: sorted(os.listdir(f.parent))),
     "listing-loses": (lambda f: f.unlink(), lambda f: sorted(os.listdir(f.parent))),
     "listing-renames": (lambda f: f.rename(f.parent / "z"), lambda f: sorted(os.listdir(f.parent))),
-    "symlink-turns": (lambda f: turn(f.parent / "link"), lambda f: os.readlink(f.parent / "link")),
+    "symlink-turns": (lambda f: retarget(f.parent / "link"), lambda f: os.readlink(f.parent / "link")),
 }
 
 
 @contextlib.contextmanager
-def standing_still(process: Process) -> Iterator[None]:
-    """What is done meanwhile has to be done without the process; if it is not, the process goes on and the test fails."""
-    late = threading.Timer(5, os.kill, (process.pid, signal.SIGCONT))
+def frozen(process: Process) -> Iterator[None]:
+    """Keep a process stopped during the block. If the block waits for it, resume it after 5 s and fail the test."""
+    watchdog = threading.Timer(5, os.kill, (process.pid, signal.SIGCONT))
     os.kill(process.pid, signal.SIGSTOP)
-    late.start()
+    watchdog.start()
     try:
         yield
-        assert late.is_alive(), "it waited for the process that stood still"
+        assert watchdog.is_alive(), "it waited for the process that stood still"
     finally:
-        late.cancel()
+        watchdog.cancel()
         os.kill(process.pid, signal.SIGCONT)
 
 
-def turn(link: Path) -> None:
+def retarget(link: Path) -> None:
     link.unlink()
     link.symlink_to("b")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_elsewhere_is_seen_soon(pair: Pair, change: str) -> None:
+def test_a_change_on_one_mount_invalidates_the_caches_of_another(pair: Pair, change: str) -> None:
     (pair.a / "f").write_bytes(b"contents")
     (pair.a / "other").write_bytes(b"another")
     (pair.a / "link").symlink_to("a")
-    act, look = CHANGES[change]
-    seen(lambda: sorted(os.listdir(pair.b)) == ["f", "link", "other"], "what was made")
-    seen(lambda: (pair.b / "f").read_bytes() == b"contents", "what was written")
-    before = look(pair.b / "f")
-    assert look(pair.b / "f") == before  # kept by now
+    act, observe = CHANGES[change]
+    wait_briefly_for(lambda: sorted(os.listdir(pair.b)) == ["f", "link", "other"], "what was made")
+    wait_briefly_for(lambda: (pair.b / "f").read_bytes() == b"contents", "what was written")
+    before = observe(pair.b / "f")
+    assert observe(pair.b / "f") == before  # cached by now
     act(pair.a / "f")
-    after = look(pair.a / "f")
+    after = observe(pair.a / "f")
     assert after != before
-    seen(lambda: look(pair.b / "f") == after, change)
+    wait_briefly_for(lambda: observe(pair.b / "f") == after, change)
 
 
-def test_a_listing_is_cached_and_not_asked_for_again(cluster: Cluster, pair: Pair) -> None:
-    """While nobody changes the directory; a change of one's own shows as well."""
+def test_a_repeated_listing_is_served_from_the_cache(cluster: Cluster, pair: Pair) -> None:
+    """The listing stays cached while the directory is unchanged, but still shows the mount's own changes."""
     for number in range(50):
         (pair.a / f"{number:02}").touch()
     names = sorted(os.listdir(pair.a))
-    seen(lambda: sorted(os.listdir(pair.b)) == names, "the files")
+    wait_briefly_for(lambda: sorted(os.listdir(pair.b)) == names, "the files")
     fd = os.open(pair.b, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.listdir(fd)
-        with standing_still(cluster.server):
+        with frozen(cluster.server):
             assert sorted(os.listdir(fd)) == names
     finally:
         os.close(fd)
@@ -128,18 +128,18 @@ def test_a_listing_is_cached_and_not_asked_for_again(cluster: Cluster, pair: Pai
 
 @pytest.mark.full
 def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: Path) -> None:
-    """With the server standing still, an open for reading succeeds."""
+    """An open for reading succeeds while the server is frozen."""
     file = here / "f"
     file.write_bytes(b"contents")
     mount = cluster.mount("trusting", "--attr-cache", LONG, "--entry-cache", LONG, "-o", "noatime")
     try:
         there = mount / file.relative_to(cluster.mountpoint)
         assert there.read_bytes() == b"contents"
-        with standing_still(cluster.server):
+        with frozen(cluster.server):
             fd = os.open(there, os.O_RDONLY)
             assert os.read(fd, 100) == b"contents"
         file.unlink()
-        # It is held open all the same: the server heard of the open behind.
+        # The unlinked file stays readable, because the mount has reported the open to the server in the background.
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         assert os.pread(fd, 100, 0) == b"contents"
         os.close(fd)
@@ -150,8 +150,8 @@ def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: P
 
 
 @pytest.mark.full
-def test_an_open_sees_each_change(cluster: Cluster, here: Path) -> None:
-    """Close-to-open: no waiting, also where the kernel keeps everything."""
+def test_an_open_sees_every_write_that_another_mount_has_closed(cluster: Cluster, here: Path) -> None:
+    """Close-to-open consistency holds without any waiting, even with long kernel cache timeouts."""
     mount = cluster.mount("strict", "--attr-cache", LONG, "--entry-cache", LONG)
     try:
         file, there = here / "f", mount / here.relative_to(cluster.mountpoint) / "f"
@@ -165,7 +165,7 @@ def test_an_open_sees_each_change(cluster: Cluster, here: Path) -> None:
 @pytest.mark.parametrize("remover", ["elsewhere", "here"])
 @pytest.mark.parametrize("how", ["cwd", "open"])
 def test_a_removed_directory_looks_empty_from_inside(pair: Pair, how: str, remover: str) -> None:
-    """As on a local file system, and for as long as they stay."""
+    """This matches a local file system, and holds for as long as the process stays in the directory."""
     (pair.a / "d/sub").mkdir(parents=True)
     (pair.a / "d/sub/f").touch()
     program = """
@@ -187,19 +187,19 @@ print(os.listdir("." if at is None else at), asked(os.stat, ".").st_nlink if at 
 print(*[asked(call, "f") for call in (os.stat, os.unlink, os.rmdir, os.mkdir)], asked(os.open, "g", os.O_CREAT | os.O_WRONLY))
 """
     command = [sys.executable, "-c", program, str(pair.b / "d/sub"), how]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as inside:
-        assert inside.stdin is not None
-        assert inside.stdout is not None
-        assert inside.stdout.readline() == "in\n"
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        assert child.stdout.readline() == "in\n"
         shutil.rmtree((pair.a if remover == "elsewhere" else pair.b) / "d")
-        seen(lambda: not (pair.b / "d").exists(), "the directory to be gone")
-        told, _ = inside.communicate("\n", timeout=SOON_S)
-    assert told == "[] 0\n" + " ".join(["ENOENT"] * 5) + "\n"
+        wait_briefly_for(lambda: not (pair.b / "d").exists(), "the directory to be gone")
+        output, _ = child.communicate("\n", timeout=SOON_S)
+    assert output == "[] 0\n" + " ".join(["ENOENT"] * 5) + "\n"
 
 
 @pytest.mark.full
-def test_a_read_that_waits_for_a_reconnect_gets_what_was_appended_before(cluster: Cluster, pair: Pair) -> None:
-    """The reconnect's invalidation made the kernel ignore the new size, and the read stopped at the old end."""
+def test_a_read_that_waits_for_a_reconnect_sees_earlier_appends(cluster: Cluster, pair: Pair) -> None:
+    """Regression: the reconnect's invalidation made the kernel ignore the new size, so the read stopped at the old end."""
     (pair.a / "log").write_bytes(b"old\n")
     with open(pair.b / "log", "rb", buffering=0) as reader, ThreadPoolExecutor(1) as thread:
         assert reader.read(100) == b"old\n"
@@ -209,8 +209,11 @@ def test_a_read_that_waits_for_a_reconnect_gets_what_was_appended_before(cluster
         cluster.freeze("n1")
         try:
             read = thread.submit(reader.read, 100)
-            waits = ("request", "folio")  # for the size; or, if the kernel has that already, for the page
-            seen(lambda: any(one in status.read_text() for one in waits) or read.done(), "the read to wait for the mount")
+            wait_channels = ("request", "folio")  # the read waits for the size or, if the kernel has that already, for the page
+            wait_briefly_for(
+                lambda: any(channel in status.read_text() for channel in wait_channels) or read.done(),
+                "the read to wait for the mount",
+            )
         finally:
             cluster.server.kill()
             cluster.server.start()

@@ -38,15 +38,15 @@ def outcome(call: Callable[[], object]) -> object:
         return errno.errorcode[error.errno or 0]
 
 
-def both(here: Path, home: Path, call: Callable[[Path], object]) -> object:
-    """The same on the mount and locally; what both gave."""
+def run_on_both(here: Path, home: Path, call: Callable[[Path], object]) -> object:
+    """Run `call` on the mount and locally, assert that the results are equal, and return the result."""
     ours, local = call(here), call(home)
     assert ours == local
     return ours
 
 
-def file_of(folder: Path, name: str, pages: int) -> int:
-    """A file whose every page has its own byte, stored."""
+def create_file(folder: Path, name: str, pages: int) -> int:
+    """Create and fsync a file in which each page is filled with its own letter. Return its descriptor."""
     fd = os.open(folder / name, os.O_CREAT | os.O_RDWR)
     os.pwrite(fd, b"".join(bytes([65 + n % 26]) * PAGE for n in range(pages)), 0)
     os.fsync(fd)
@@ -70,19 +70,19 @@ def file_of(folder: Path, name: str, pages: int) -> int:
         [(0, 0, 100), (PUNCH_HOLE | KEEP_SIZE, 10, 50), (ZERO_RANGE, 20, 10)],
     ],
 )
-def test_ranges_like_ext4(here: Path, home: Path, calls: list[tuple[int, int, int]]) -> None:
+def test_fallocate_behaves_as_on_ext4(here: Path, home: Path, calls: list[tuple[int, int, int]]) -> None:
     def run(folder: Path) -> object:
-        fd = file_of(folder, "f", 4)
+        fd = create_file(folder, "f", 4)
         for mode, page, pages in calls:
             fallocate(fd, mode, page * PAGE, pages * PAGE)
         os.fsync(fd)
-        found = os.fstat(fd)
+        status = os.fstat(fd)
         holes = outcome(lambda: os.lseek(fd, 0, os.SEEK_HOLE)), outcome(lambda: os.lseek(fd, PAGE, os.SEEK_DATA))
-        told = (found.st_size, found.st_blocks, holes, os.pread(fd, found.st_size + 1, 0))
+        state = (status.st_size, status.st_blocks, holes, os.pread(fd, status.st_size + 1, 0))
         os.close(fd)
-        return told, (folder / "f").read_bytes()
+        return state, (folder / "f").read_bytes()
 
-    both(here, home, run)
+    run_on_both(here, home, run)
 
 
 @pytest.mark.full
@@ -90,19 +90,21 @@ def test_ranges_like_ext4(here: Path, home: Path, calls: list[tuple[int, int, in
     ("mode", "offset", "length"),
     [(0, -1, 1), (0, 0, 0), (0, 0, -1), (PUNCH_HOLE, 0, 1), (PUNCH_HOLE | ZERO_RANGE | KEEP_SIZE, 0, 1), (128, 0, 1)],
 )
-def test_what_is_refused_like_ext4(here: Path, home: Path, mode: int, offset: int, length: int) -> None:
+def test_invalid_fallocate_arguments_are_refused_as_on_ext4(
+    here: Path, home: Path, mode: int, offset: int, length: int
+) -> None:
     def run(folder: Path) -> object:
-        fd = file_of(folder, "f", 4)
+        fd = create_file(folder, "f", 4)
         refusal = outcome(lambda: fallocate(fd, mode, offset, length))
         os.close(fd)
         return refusal
 
-    assert both(here, home, run) in ("EINVAL", "ENOTSUP")
+    assert run_on_both(here, home, run) in ("EINVAL", "ENOTSUP")
 
 
-def test_what_is_refused_otherwise(here: Path) -> None:
-    """The kernel's FUSE lets no shift of a file through; beyond the largest file is EFBIG."""
-    fd = file_of(here, "f", 4)
+def test_fallocate_refuses_unsupported_modes_huge_offsets_and_read_only_files(here: Path) -> None:
+    """The kernel's FUSE module rejects modes that shift a file's contents. A range beyond the maximum file size gives EFBIG."""
+    fd = create_file(here, "f", 4)
     for mode in (COLLAPSE_RANGE, INSERT_RANGE, UNSHARE_RANGE):
         assert outcome(lambda mode=mode: fallocate(fd, mode, 0, PAGE)) == "ENOTSUP"
     assert outcome(lambda: fallocate(fd, 0, 2**57, 1)) == "EFBIG"
@@ -113,8 +115,8 @@ def test_what_is_refused_otherwise(here: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [2**41, 2**50, 2**57])
-def test_ranges_of_any_size(here: Path, size: int) -> None:
-    """Up to the largest file; what `df` shows is no less."""
+def test_fallocate_works_up_to_the_maximum_file_size(here: Path, size: int) -> None:
+    """The capacity that `df` shows is at least the maximum file size."""
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)
     middle = size // 2
     fallocate(fd, 0, 0, size)
@@ -133,7 +135,7 @@ def test_ranges_of_any_size(here: Path, size: int) -> None:
     os.close(fd)
 
 
-def test_a_range_operation_clears_set_id_bits_unless_root_does_it(here: Path) -> None:
+def test_fallocate_by_a_plain_user_clears_set_id_bits(here: Path) -> None:
     path = here / "f"
     path.write_bytes(bytes(2 * PAGE))
     path.chmod(0o6777)
@@ -144,7 +146,7 @@ def test_a_range_operation_clears_set_id_bits_unless_root_does_it(here: Path) ->
 
 
 @pytest.mark.full
-def test_a_copy_moves_no_data(cluster: Cluster, here: Path) -> None:
+def test_copy_file_range_uploads_no_objects(cluster: Cluster, here: Path) -> None:
     size = 9 << 20
     source, target = os.open(here / "a", os.O_CREAT | os.O_RDWR), os.open(here / "b", os.O_CREAT | os.O_RDWR)
     data = os.urandom(size)
@@ -165,18 +167,18 @@ def test_a_copy_moves_no_data(cluster: Cluster, here: Path) -> None:
 
 
 @pytest.mark.full
-def test_objects_go_with_their_last_owner(cluster: Cluster, here: Path) -> None:
+def test_shared_objects_are_deleted_with_the_last_file_that_uses_them(cluster: Cluster, here: Path) -> None:
     data = os.urandom(3 << 20)
     before = cluster.objects("*_*_*")
     (here / "a").write_bytes(data)
-    made = cluster.objects("*_*_*") - before
-    assert made
+    new_objects = cluster.objects("*_*_*") - before
+    assert new_objects
     subprocess.run(["cp", "--reflink=auto", here / "a", here / "b"], check=True)
     os.unlink(here / "a")
     (here / "tick").write_bytes(b"")
     assert (here / "b").read_bytes() == data
     os.unlink(here / "b")
-    wait_for(lambda: not cluster.objects("*_*_*") & made, "the objects are deleted")
+    wait_for(lambda: not cluster.objects("*_*_*") & new_objects, "the objects are deleted")
 
 
 @pytest.mark.full
@@ -184,21 +186,21 @@ def test_objects_go_with_their_last_owner(cluster: Cluster, here: Path) -> None:
     ("offset", "offset2", "length"),
     [(0, 0, 100), (10, 0, 10**6), (4 * PAGE, 0, 10), (10**6, 0, 10), (0, 10**6, 100), (PAGE, 0, 2 * PAGE)],
 )
-def test_copies_like_ext4(here: Path, home: Path, offset: int, offset2: int, length: int) -> None:
+def test_copy_file_range_behaves_as_on_ext4(here: Path, home: Path, offset: int, offset2: int, length: int) -> None:
     def run(folder: Path) -> object:
-        source, target = file_of(folder, "a", 4), file_of(folder, "b", 2)
+        source, target = create_file(folder, "a", 4), create_file(folder, "b", 2)
         os.pwrite(source, b"not stored yet", 20)
         count = outcome(lambda: os.copy_file_range(source, target, length, offset, offset2))
-        same = outcome(lambda: os.copy_file_range(source, source, PAGE, 0, 100))
+        overlapping = outcome(lambda: os.copy_file_range(source, source, PAGE, 0, 100))
         os.close(source)
         os.close(target)
-        return count, same, (folder / "a").read_bytes(), (folder / "b").read_bytes()
+        return count, overlapping, (folder / "a").read_bytes(), (folder / "b").read_bytes()
 
-    both(here, home, run)
+    run_on_both(here, home, run)
 
 
-def test_where_data_and_holes_are(here: Path, home: Path) -> None:
-    """Also before anything is stored."""
+def test_seek_data_and_seek_hole_behave_as_on_ext4(here: Path, home: Path) -> None:
+    """The results are compared both before and after the data is committed."""
 
     def run(folder: Path) -> object:
         fd = os.open(folder / "f", os.O_CREAT | os.O_RDWR)
@@ -216,10 +218,10 @@ def test_where_data_and_holes_are(here: Path, home: Path) -> None:
         os.close(fd)
         return marks
 
-    both(here, home, run)
+    run_on_both(here, home, run)
 
 
-def test_the_largest_file(here: Path) -> None:
+def test_a_file_can_grow_to_the_maximum_size_but_not_beyond(here: Path) -> None:
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)
     end = 2**57
     assert os.pwrite(fd, b"end", end - 3) == 3
@@ -234,35 +236,35 @@ def test_the_largest_file(here: Path) -> None:
     os.close(fd)
 
 
-def test_files_without_a_name(here: Path, home: Path) -> None:
+def test_o_tmpfile_behaves_as_on_ext4(here: Path, home: Path) -> None:
     def run(folder: Path) -> object:
         fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o640)
         os.write(fd, b"hello")
-        told: list[object] = [os.fstat(fd).st_nlink, stat.filemode(os.fstat(fd).st_mode), os.listdir(folder)]
+        observations: list[object] = [os.fstat(fd).st_nlink, stat.filemode(os.fstat(fd).st_mode), os.listdir(folder)]
         name_file(fd, folder / "name")
-        told += [os.fstat(fd).st_nlink, os.listdir(folder), (folder / "name").read_bytes()]
+        observations += [os.fstat(fd).st_nlink, os.listdir(folder), (folder / "name").read_bytes()]
         os.close(fd)
-        told.append((folder / "name").read_bytes())
+        observations.append((folder / "name").read_bytes())
         fd = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_EXCL)
-        told += [outcome(lambda: name_file(fd, folder / "other")), outcome(lambda: name_file(fd, folder / "name"))]
+        observations += [outcome(lambda: name_file(fd, folder / "other")), outcome(lambda: name_file(fd, folder / "name"))]
         os.close(fd)
-        told.append(outcome(lambda: os.open(folder, os.O_TMPFILE | os.O_RDONLY)))
-        return told
+        observations.append(outcome(lambda: os.open(folder, os.O_TMPFILE | os.O_RDONLY)))
+        return observations
 
-    both(here, home, run)
+    run_on_both(here, home, run)
 
 
 @pytest.mark.full
-def test_a_file_without_a_name_goes_when_it_is_closed(cluster: Cluster, here: Path) -> None:
+def test_closing_an_unnamed_temporary_file_deletes_its_objects(cluster: Cluster, here: Path) -> None:
     before = cluster.objects("*_*_*")
     fd = os.open(here, os.O_TMPFILE | os.O_RDWR)
     os.write(fd, os.urandom(5 << 20))
     os.fsync(fd)
-    made = cluster.objects("*_*_*") - before
-    assert made
+    new_objects = cluster.objects("*_*_*") - before
+    assert new_objects
     os.close(fd)
     (here / "tick").write_bytes(b"")
-    wait_for(lambda: not cluster.objects("*_*_*") & made, "the file is reaped and its objects are deleted")
+    wait_for(lambda: not cluster.objects("*_*_*") & new_objects, "the file is reaped and its objects are deleted")
 
 
 @pytest.fixture(scope="module")
@@ -273,10 +275,10 @@ def second(cluster: Cluster) -> Iterator[Path]:
 
 
 @pytest.mark.full
-def test_what_one_mount_changes_the_other_sees(cluster: Cluster, here: Path, second: Path) -> None:
-    """Its kernel's pages go, though the file stays open and nothing is written there."""
+def test_punched_holes_and_copied_ranges_become_visible_on_another_mount(cluster: Cluster, here: Path, second: Path) -> None:
+    """The other mount's page cache is invalidated, although the file stays open and is not written there."""
     there = second / here.relative_to(cluster.mountpoint) / "f"
-    fd = file_of(here, "f", 4)
+    fd = create_file(here, "f", 4)
     other = os.open(there, os.O_RDONLY)
     assert os.pread(other, 1, PAGE) == b"B"
     fallocate(fd, PUNCH_HOLE | KEEP_SIZE, PAGE, PAGE)
@@ -318,7 +320,7 @@ def test_a_synchronous_write_is_seen_elsewhere_when_it_returns(cluster: Cluster,
     os.close(fd)
 
 
-def test_direct_io(here: Path) -> None:
+def test_o_direct_writes_can_be_read_back(here: Path) -> None:
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR | os.O_DIRECT)
     with mmap.mmap(-1, 4 * PAGE) as buffer:
         buffer[:] = b"d" * 4 * PAGE
@@ -331,10 +333,10 @@ def test_direct_io(here: Path) -> None:
     os.close(fd)
 
 
-def test_mappings(cluster: Cluster, here: Path, second: Path) -> None:
-    """A shared one is stored by msync, a private one never; what write(2) does is seen in both until a page is written to."""
+def test_shared_mappings_are_persisted_and_private_ones_are_not(cluster: Cluster, here: Path, second: Path) -> None:
+    """msync stores a shared mapping. Both kinds show the effect of write(2) on pages that they have not modified."""
     there = second / here.relative_to(cluster.mountpoint) / "f"
-    fd = file_of(here, "f", 3)
+    fd = create_file(here, "f", 3)
     with mmap.mmap(fd, 3 * PAGE) as shared, mmap.mmap(fd, 3 * PAGE, flags=mmap.MAP_PRIVATE) as private:
         shared[0:5] = b"shard"
         private[PAGE : PAGE + 5] = b"priva"
@@ -351,8 +353,8 @@ def test_mappings(cluster: Cluster, here: Path, second: Path) -> None:
 
 
 @pytest.mark.full
-def test_truncations_beside_writes(here: Path) -> None:
-    """Nothing that was cut off comes back, whatever was under way."""
+def test_truncated_data_never_reappears(here: Path) -> None:
+    """Each truncation follows a write that may still be in flight."""
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)
     for n in range(30):
         os.pwrite(fd, b"x" * 300_000, 0)

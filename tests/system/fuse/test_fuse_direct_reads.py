@@ -43,17 +43,19 @@ def open_direct(path: str, flags: int) -> int:
 
 def read_asynchronously(fd: int, size: int, offset: int) -> bytes:
     setup, submit, get_events, destroy = AIO_CALLS[os.uname().machine]
-    call, context, one = ctypes.CDLL(None).syscall, ctypes.c_ulong(), ctypes.c_long(1)
+    syscall, context, count = ctypes.CDLL(None).syscall, ctypes.c_ulong(), ctypes.c_long(1)
     data, event = ctypes.create_string_buffer(size), (ctypes.c_int64 * 4)()
     request = ctypes.c_char_p(struct.pack("=20xIQQq16x", fd, ctypes.addressof(data), size, offset))
-    assert call(setup, one, ctypes.byref(context)) == 0
-    assert call(submit, context, one, ctypes.byref(request)) == call(get_events, context, one, one, event, None) == 1
-    call(destroy, context)
+    assert syscall(setup, count, ctypes.byref(context)) == 0
+    assert (
+        syscall(submit, context, count, ctypes.byref(request)) == syscall(get_events, context, count, count, event, None) == 1
+    )
+    syscall(destroy, context)
     assert event[2] >= 0
     return data.raw[: event[2]]
 
 
-def leaves_pages(path: Path, contents: bytes) -> bool:
+def fills_page_cache(path: Path, contents: bytes) -> bool:
     """Whether reading the file puts its first page into the page cache."""
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
         assert file.read() == contents
@@ -72,7 +74,7 @@ def test_an_asynchronous_direct_read_sees_what_another_mount_has_appended(here: 
 
 
 @needs_6_6
-def test_a_mount_whose_files_can_grow_refuses_the_option(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_direct_reads_option_is_refused_except_for_snapshot_mounts(cluster: Cluster, tmp_path: Path) -> None:
     refused = cluster.keelfs("mount", cluster.url, tmp_path, "--direct-reads", "8KiB", check=False)
     assert refused.returncode == 2
     assert "only on a mount of a snapshot" in refused.stderr
@@ -84,10 +86,10 @@ def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster,
     (here / "small").write_bytes(DATA[1:])
     shutil.copy("/bin/true", here)
     cluster.keelfs("snapshot", "create", here, "v1")
-    then = cluster.mount("then", "--direct-reads", "8KiB", url=f"{cluster.url}/{here.relative_to(cluster.mountpoint)}@v1")
-    assert not leaves_pages(then / "large", DATA)
-    assert leaves_pages(then / "small", DATA[1:])
-    subprocess.run([then / "true"], check=True)
+    snapshot = cluster.mount("then", "--direct-reads", "8KiB", url=f"{cluster.url}/{here.relative_to(cluster.mountpoint)}@v1")
+    assert not fills_page_cache(snapshot / "large", DATA)
+    assert fills_page_cache(snapshot / "small", DATA[1:])
+    subprocess.run([snapshot / "true"], check=True)
     cluster.unmount("then")
     cluster.keelfs("snapshot", "delete", here, "v1")
 
@@ -95,11 +97,11 @@ def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster,
 def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path) -> None:
     with open(path, "rb", opener=open_direct) as reader, open(path, "r+b", buffering=0) as writer:
         fd = reader.fileno()
-        with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as seen, mmap.mmap(writer.fileno(), 0) as mapped:
-            assert seen[:] == DATA
+        with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as view, mmap.mmap(writer.fileno(), 0) as mapped:
+            assert view[:] == DATA
             writer.write(b"a")
             mapped[1:2] = b"b"
-            assert os.pread(fd, 2, 0) == seen[:2] == b"ab"
+            assert os.pread(fd, 2, 0) == view[:2] == b"ab"
         with open(path, "ab", buffering=0) as appender:
             appender.write(b"end")
             assert os.pread(fd, 100, len(DATA)) == b"end"
@@ -117,7 +119,7 @@ def test_a_short_direct_write_keeps_what_another_mount_has_appended(cluster: Clu
     assert 0 < count < 1 << 20
 
 
-def test_only_a_program_truncates_after_a_failed_direct_write(cluster: Cluster, here: Path, path: Path) -> None:
+def test_a_failed_direct_write_does_not_truncate_but_ftruncate_still_does(cluster: Cluster, here: Path, path: Path) -> None:
     cluster.keelfs("quota", "set", here, "--bytes", "64KiB")
     with open(path, "r+b", buffering=0) as writer, open(path, "ab", buffering=0) as log:
         fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)  # the kernel now treats its writes like those of AIO
@@ -133,8 +135,8 @@ def test_only_a_program_truncates_after_a_failed_direct_write(cluster: Cluster, 
     assert (here / "file").read_bytes() == DATA[:2]
 
 
-def test_a_direct_write_whose_failure_the_driver_has_not_seen_truncates_nothing(here: Path, path: Path) -> None:
-    """As after a takeover. Here the buffer is invalid, so the kernel sends no WRITE."""
+def test_a_direct_write_that_fails_inside_the_kernel_truncates_nothing(here: Path, path: Path) -> None:
+    """The driver never sees the failure, as after a takeover. Here the buffer is invalid, so the kernel sends no WRITE."""
     with open(path, "r+b", buffering=0) as writer, mmap.mmap(-1, 4096, prot=0) as unreadable:
         fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)
         with open(here / "file", "ab") as appender:

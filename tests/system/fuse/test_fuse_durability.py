@@ -32,13 +32,13 @@ def is_written_through(fd: int, elsewhere: Path) -> bool:
     return elsewhere.read_bytes() == data
 
 
-def test_the_directories_of_tests_are_leased_as_the_mode_says(cluster: Cluster, here: Path) -> None:
+def test_the_test_directory_is_leased_only_with_async_durability(cluster: Cluster, here: Path) -> None:
     assert bool(cluster.holder(here)) == (DURABILITY == "async")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("durability", ["dirsync", "sync"])
-def test_leases_end_and_come_back_while_a_mount_runs(cluster: Cluster, durability: str) -> None:
+def test_changing_durability_ends_and_restores_the_leases_of_a_running_mount(cluster: Cluster, durability: str) -> None:
     url = new_volume(cluster, durability, "async")
     mount = cluster.mount(durability, url=url)
     numbers = itertools.count()
@@ -60,7 +60,7 @@ def test_leases_end_and_come_back_while_a_mount_runs(cluster: Cluster, durabilit
 
 
 @pytest.mark.full
-def test_open_files_follow_the_setting_also_at_a_mirror(cluster: Cluster) -> None:
+def test_open_files_follow_durability_changes_at_the_source_and_at_a_mirror(cluster: Cluster) -> None:
     url = new_volume(cluster, "open", "sync")
     reader = cluster.mount("reader", url=url)
     with cluster.mirror("mirror") as mirror, contextlib.ExitStack() as stack:
@@ -83,13 +83,13 @@ def test_open_files_follow_the_setting_also_at_a_mirror(cluster: Cluster) -> Non
         wait_for(lambda: writing_through() == set(files), "synchronous writes")
 
 
-def test_a_dump_keeps_the_setting(cluster: Cluster, home: Path) -> None:
+def test_dump_and_load_preserve_the_durability_setting(cluster: Cluster, home: Path) -> None:
     cluster.keelfs("volume", "dump", new_volume(cluster, "dumped", "sync"), home / "dump")
     cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
     assert durability_of(cluster.url_of("loaded")) == "sync"
 
 
-def test_up_sets_and_changes_the_setting(home: Path) -> None:
+def test_keelfs_up_sets_and_changes_the_durability_setting(home: Path) -> None:
     for durability in ("sync", "dirsync"):
         keelfs("up", "-d", home / "data", home / "mnt", "--durability", durability)
         try:
@@ -99,7 +99,7 @@ def test_up_sets_and_changes_the_setting(home: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ["always", None, []])
-def test_the_server_refuses_other_values(cluster: Cluster, value: object) -> None:
+def test_the_server_refuses_invalid_durability_values(cluster: Cluster, value: object) -> None:
     with cluster.admin() as client:
         with pytest.raises(ClientError, match="async, dirsync, sync"):
             client.set_volume(VOLUME, json.dumps({"durability": value}))
@@ -108,7 +108,7 @@ def test_the_server_refuses_other_values(cluster: Cluster, value: object) -> Non
 
 
 @pytest.mark.full
-def test_what_was_closed_before_sync_of_the_mountpoint_survives_the_mount(cluster: Cluster) -> None:
+def test_files_closed_before_a_mountpoint_sync_survive_a_mount_crash(cluster: Cluster) -> None:
     mount = cluster.mount("dies")
     (mount / "synced" / "below").mkdir(parents=True)
     contents = {f"synced/below/{size}": os.urandom(size) for size in (3 << 20, 0, 100, 1 << 20, 20_000)}

@@ -1,4 +1,7 @@
-"""An open file shows another mount's change although its watches end all the time (keelfs/client/files/ended_watches.py)."""
+"""An open file shows another mount's changes even if its watches are evicted constantly.
+
+See keelfs/client/files/ended_watches.py.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
 @pytest.mark.budget(full_s=20)
 def test_a_read_after_a_change_does_not_stop_at_the_old_end(home: Path, budget: Budget) -> None:
-    """The reader is at its limit of watches, so its request for the new size evicts one, at times that of the directory."""
+    """The reader is at its watch limit, so its request for the new size evicts a watch, sometimes the directory's."""
     with Cluster(home) as cluster:
         cluster.server.patch = few_watches.__name__
         writing, reading = cluster.start_mounted(), cluster.mount("reading")

@@ -1,7 +1,7 @@
-"""Immutable, append-only, nodump: every call that they forbid, beside the same call on a local file system.
+"""The inode flags immutable, append-only and nodump: each call that they forbid is compared with a local file system.
 
-A row is what is done to a file or directory that has a flag, by root. Both sides have to answer alike, and that the row is
-refused on the local side where the man page says so shows that it asks what it means to.
+Each row of the tables is a call that root makes on a flagged file or directory, and both file systems must give the same
+result. Some rows must also fail locally, as the man page specifies, which shows that they really exercise the flag.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def appending(s: Subject) -> bytes:
 
 
 def overwriting_appended(s: Subject) -> bytes:
-    """A descriptor that appends writes at the end wherever it is told to."""
+    """Seek to the start of a descriptor with O_APPEND and write. The data must still go to the end."""
     fd = os.open(s.f, os.O_WRONLY | os.O_APPEND)
     os.lseek(fd, 0, os.SEEK_SET)
     os.write(fd, b"XX")
@@ -75,7 +75,7 @@ def overwriting_appended(s: Subject) -> bytes:
     return s.f.read_bytes()
 
 
-def cutting_open(s: Subject) -> None:
+def truncating_appender(s: Subject) -> None:
     fd = os.open(s.f, os.O_WRONLY | os.O_APPEND)
     try:
         os.ftruncate(fd, 2)
@@ -83,7 +83,7 @@ def cutting_open(s: Subject) -> None:
         os.close(fd)
 
 
-def times_by(spec: tuple[int, int] | None) -> Callable[[Subject], object]:
+def setting_times(spec: tuple[int, int] | None) -> Callable[[Subject], object]:
     return lambda s: os.utime(s.f, ns=spec) if spec else os.utime(s.f)
 
 
@@ -100,14 +100,14 @@ FILE_CALLS: dict[str, Callable[[Subject], object]] = {
     "open-creat-read": opening(os.O_RDONLY | os.O_CREAT),
     "append": appending,
     "append-at-start": overwriting_appended,
-    "ftruncate": cutting_open,
+    "ftruncate": truncating_appender,
     "truncate": lambda s: os.truncate(s.f, 2),
     "extend": lambda s: os.truncate(s.f, 200),
     "chmod": lambda s: s.f.chmod(0o600),
     "chown": lambda s: os.chown(s.f, 12, 34),
     "chown-nothing": lambda s: os.chown(s.f, -1, -1),
-    "touch": times_by(None),
-    "utimens": times_by((1, 2)),
+    "touch": setting_times(None),
+    "utimens": setting_times((1, 2)),
     "setxattr": lambda s: os.setxattr(s.f, "user.new", b"1"),
     "setxattr-trusted": lambda s: os.setxattr(s.f, "trusted.new", b"1"),
     "removexattr": lambda s: os.removexattr(s.f, "user.there"),
@@ -149,7 +149,7 @@ DIRECTORY_CALLS: dict[str, Callable[[Subject], object]] = {
     "chmod-below": lambda s: (s.d / "old").chmod(0o600),
 }
 CALLS = {**{f"file-{name}": call for name, call in FILE_CALLS.items()}, **{f"dir-{n}": c for n, c in DIRECTORY_CALLS.items()}}
-#: Rows that must be refused, lest a call that asks nothing passes.
+#: These calls must fail on an immutable inode. Otherwise the comparison could pass without exercising the flag.
 REFUSED_TO_IMMUTABLE = {
     "file-open-write",
     "file-chmod",
@@ -166,17 +166,17 @@ def outcome(base: Path, flags: int, call: str) -> object:
     try:
         set_flags(subject.d if call.startswith("dir-") else subject.f, flags)
         try:
-            found = CALLS[call](subject)
-            return None if isinstance(found, Path) else found
-        except OSError as refused:
-            return errno.errorcode[refused.errno or 0]
+            result = CALLS[call](subject)
+            return None if isinstance(result, Path) else result
+        except OSError as error:
+            return errno.errorcode[error.errno or 0]
     finally:
         subject.close()
 
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("flags", [0, IMMUTABLE, APPEND, NODUMP, IMMUTABLE | APPEND], ids=["none", "i", "a", "d", "ia"])
-def test_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, call: str) -> None:
+def test_inode_flags_restrict_calls_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, call: str) -> None:
     local = cluster.home / f"local-{flags}-{call}"
     expected = outcome(local, flags, call)
     assert outcome(here / "s", flags, call) == expected
@@ -186,17 +186,17 @@ def test_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, cal
 
 @pytest.fixture
 def flagged(here: Path) -> Iterator[Callable[[str, int], Path]]:
-    made: list[Path] = []
+    paths: list[Path] = []
 
     def make(name: str, flags: int) -> Path:
         path = here / name
         path.write_bytes(b"contents")
-        made.append(path)
+        paths.append(path)
         set_flags(path, flags)
         return path
 
     yield make
-    for path in made:
+    for path in paths:
         if path.exists():
             set_flags(path, 0)
 
@@ -204,8 +204,8 @@ def flagged(here: Path) -> Iterator[Callable[[str, int], Path]]:
 def test_chattr_and_lsattr_work(flagged: Callable[[str, int], Path], here: Path) -> None:
     file = flagged("f", 0)
     subprocess.run(["chattr", "+id", file], check=True)
-    shown = subprocess.run(["lsattr", file], check=True, capture_output=True, text=True).stdout.split()[0]
-    assert set(shown) - {"-"} == {"i", "d"}
+    letters = subprocess.run(["lsattr", file], check=True, capture_output=True, text=True).stdout.split()[0]
+    assert set(letters) - {"-"} == {"i", "d"}
     assert get_flags(file) == IMMUTABLE | NODUMP
     subprocess.run(["chattr", "-i", "+a", file], check=True)
     assert get_flags(file) == APPEND | NODUMP
@@ -218,14 +218,14 @@ def test_chattr_and_lsattr_work(flagged: Callable[[str, int], Path], here: Path)
 
 
 def test_stat_shows_the_new_ctime_after_chattr(flagged: Callable[[str, int], Path]) -> None:
-    """The file stays open: a close makes the kernel ask again."""
+    """The file stays open, because a close would make the kernel refresh the attributes anyway."""
     with flagged("f", 0).open() as file:
         before_ns = os.fstat(file.fileno()).st_ctime_ns
         fcntl.ioctl(file, SETFLAGS, struct.pack("<Q", NODUMP))
         assert os.fstat(file.fileno()).st_ctime_ns > before_ns
 
 
-def test_a_flag_that_is_not_kept_is_refused(flagged: Callable[[str, int], Path]) -> None:
+def test_unsupported_inode_flags_are_refused(flagged: Callable[[str, int], Path]) -> None:
     file = flagged("f", NODUMP)
     for flag in (0x1, 0x2, 0x4, 0x4000, 0x8000, 0x10000, 0x20000, 0x800000):  # s u c j t D T C of chattr(1)
         with pytest.raises(OSError, match="not supported") as refused:
@@ -234,16 +234,16 @@ def test_a_flag_that_is_not_kept_is_refused(flagged: Callable[[str, int], Path])
     assert get_flags(file) == NODUMP
 
 
-def test_the_other_ioctl_says_and_sets_the_same(flagged: Callable[[str, int], Path]) -> None:
+def test_fsgetxattr_and_fssetxattr_use_the_same_flags_as_chattr(flagged: Callable[[str, int], Path]) -> None:
     file = flagged("f", IMMUTABLE | NODUMP)
     fd = os.open(file, os.O_RDONLY)
     try:
         assert fcntl.ioctl(fd, FSGETXATTR, bytes(28)) == struct.pack("<I24x", 0x08 | 0x80)
         fcntl.ioctl(fd, FSSETXATTR, struct.pack("<I24x", 0x10))
         assert get_flags(file) == APPEND
-        for wrong in (struct.pack("<I24x", 0x10 | 0x8000), struct.pack("<IIIII8x", 0x10, 0, 0, 7, 0)):  # dax; a project
+        for unsupported in (struct.pack("<I24x", 0x10 | 0x8000), struct.pack("<IIIII8x", 0x10, 0, 0, 7, 0)):  # dax; a project
             with pytest.raises(OSError, match="not supported"):
-                fcntl.ioctl(fd, FSSETXATTR, wrong)
+                fcntl.ioctl(fd, FSSETXATTR, unsupported)
         with pytest.raises(OSError, match="Inappropriate"):
             fcntl.ioctl(fd, 0x5421 + 0x1000, 0)
     finally:
@@ -251,26 +251,26 @@ def test_the_other_ioctl_says_and_sets_the_same(flagged: Callable[[str, int], Pa
     assert get_flags(file) == APPEND
 
 
-def test_reads_leave_the_access_time_of_a_noatime_file(cluster: Cluster, here: Path) -> None:
-    """chattr +A, on the file itself and by way of its directory; seen from both mounts, and told from neither."""
+def test_reads_do_not_update_the_access_time_of_a_noatime_file(cluster: Cluster, here: Path) -> None:
+    """The file inherits chattr +A from its directory. Both mounts read it, and neither reports the access."""
     second = cluster.mount("second", "-o", "strictatime")
     try:
         subprocess.run(["chattr", "+A", here], check=True)
-        quiet, plain = here / "quiet", here / "plain"
-        for file in (quiet, plain):
+        noatime, plain = here / "quiet", here / "plain"
+        for file in (noatime, plain):
             file.write_bytes(b"contents")
         set_flags(plain, 0)
-        assert "A" in subprocess.run(["lsattr", quiet], check=True, capture_output=True, text=True).stdout.split()[0]
-        for file in (quiet, plain):
+        assert "A" in subprocess.run(["lsattr", noatime], check=True, capture_output=True, text=True).stdout.split()[0]
+        for file in (noatime, plain):
             os.utime(file, ns=(5, 5))
             there = second / file.relative_to(cluster.mountpoint)
             assert there.read_bytes() == file.read_bytes() == b"contents"
         os.listdir(here)
         wait_for(lambda: plain.stat().st_atime_ns != 5, "the read of the other file to be noted")
-        assert quiet.stat().st_atime_ns == 5
-        assert (second / quiet.relative_to(cluster.mountpoint)).stat().st_atime_ns == 5
-        os.utime(quiet, ns=(7, 7))
-        assert quiet.stat().st_atime_ns == 7
+        assert noatime.stat().st_atime_ns == 5
+        assert (second / noatime.relative_to(cluster.mountpoint)).stat().st_atime_ns == 5
+        os.utime(noatime, ns=(7, 7))
+        assert noatime.stat().st_atime_ns == 7
     finally:
         cluster.unmount("second")
 
@@ -280,14 +280,14 @@ def test_a_sync_file_is_stored_by_each_write(cluster: Cluster, flagged: Callable
     second = cluster.mount("second")
     try:
         file = flagged("f", SYNC)
-        with open(file, "r+b", buffering=0) as opened:
-            opened.write(b"CONTENTS")
+        with open(file, "r+b", buffering=0) as writer:
+            writer.write(b"CONTENTS")
             assert (second / file.relative_to(cluster.mountpoint)).read_bytes() == b"CONTENTS"
     finally:
         cluster.unmount("second")
 
 
-def test_who_may_set_which_flag(flagged: Callable[[str, int], Path], here: Path) -> None:
+def test_the_owner_may_set_nodump_but_only_root_immutable_or_append(flagged: Callable[[str, int], Path], here: Path) -> None:
     here.chmod(0o755)
     file = flagged("f", 0)
     os.chown(file, 1000, 1000)
@@ -303,8 +303,10 @@ def test_who_may_set_which_flag(flagged: Callable[[str, int], Path], here: Path)
     assert get_flags(file) & OURS == IMMUTABLE | NODUMP
 
 
-def test_a_file_that_was_open_before(flagged: Callable[[str, int], Path], cluster: Cluster) -> None:
-    """Immutable: what was written stays and nothing is added. Append-only: who could overwrite before still can."""
+def test_flags_affect_already_open_descriptors_as_on_a_local_file_system(
+    flagged: Callable[[str, int], Path], cluster: Cluster
+) -> None:
+    """Immutable keeps earlier writes and refuses new ones. Append-only still lets an existing descriptor overwrite."""
     local = cluster.home / "open-before"
     local.write_bytes(b"contents")
     for flag, allowed in ((IMMUTABLE, False), (APPEND, True)):
@@ -329,8 +331,8 @@ def test_a_file_that_was_open_before(flagged: Callable[[str, int], Path], cluste
             set_flags(file, 0)
 
 
-def test_another_mount_obeys_at_once(cluster: Cluster, flagged: Callable[[str, int], Path]) -> None:
-    """Also where the file is open, and known without flags."""
+def test_another_mount_enforces_a_new_immutable_flag(cluster: Cluster, flagged: Callable[[str, int], Path]) -> None:
+    """This holds even if that mount has the file open, and has cached it without the flag."""
     second = cluster.mount("second")
     try:
         file = flagged("f", 0)

@@ -1,9 +1,10 @@
 """fsx for KeelFS: random calls on one file, every byte compared with a model in memory, on a real mount.
 
 The calls are those that touch a file's contents: read, write, mmap, truncate, fallocate (allocate, punch, zero),
-copy_file_range, fsync, seek. With two mounts each call is made on either of them, between an open and a close: what one closed
-the other opens.
-COLLAPSE_RANGE and INSERT_RANGE never get past the kernel's FUSE; tests/unit/core/test_core_ranges.py has them.
+copy_file_range, fsync, seek. With two mounts, each call is made on a random one, between an open and a close, so that
+close-to-open consistency applies.
+
+The kernel's FUSE module rejects COLLAPSE_RANGE and INSERT_RANGE, so tests/unit/core/test_core_ranges.py covers them.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from tests.kit.waiting import wait_for
 pytestmark = [pytest.mark.full, pytest.mark.budget(full_s=6)]
 
 AREA = 300_000
-AWAY = 64 << 20  # added to every offset of half of the runs, less half the area: the calls lie around a chunk's end
+CHUNK_END = 64 << 20  # half of the runs center the area on this offset, so that calls cross a chunk boundary
 
 
 class Fsx:
-    """One file. `open` gives a descriptor, as new as the test wants it."""
+    """Makes random calls on one file and checks them against a model. With `reopen`, each call gets a new descriptor."""
 
     def __init__(self, paths: list[Path], seed: int, base: int, *, reopen: bool) -> None:
         self.random = random.Random(seed)
@@ -37,7 +38,7 @@ class Fsx:
         self.reopen = reopen
         self.model = bytearray()  # from `base` on
         self.fds: dict[Path, int] = {}
-        self.did: list[str] = []
+        self.history: list[str] = []
         os.close(os.open(paths[0], os.O_CREAT | os.O_EXCL | os.O_RDWR))
         if base:
             os.truncate(paths[0], base)
@@ -50,31 +51,31 @@ class Fsx:
                 fd = self.fds[path] = os.open(path, os.O_RDWR)
             call = self.random.choice(self.calls)
             call(self, fd)
-            assert os.fstat(fd).st_size == self.base + len(self.model), self.story()
+            assert os.fstat(fd).st_size == self.base + len(self.model), self.recent_calls()
             if self.reopen:
                 os.close(self.fds.pop(path))
         for path in self.paths:
             with open(path, "rb") as file:
                 file.seek(self.base)
-                assert file.read() == self.model, self.story()
+                assert file.read() == self.model, self.recent_calls()
         for fd in self.fds.values():
             os.close(fd)
         self.paths[0].unlink()
 
-    def story(self) -> str:
-        return "the last calls were " + "; ".join(self.did[-12:])
+    def recent_calls(self) -> str:
+        return "the last calls were " + "; ".join(self.history[-12:])
 
     def span(self, area: int = AREA) -> tuple[int, int]:
-        """An offset and a length, at times whole pages."""
+        """Return a random offset and length within `area`. The offset is sometimes page-aligned."""
         offset = self.random.randrange(area)
         length = self.random.choice((1, 100, 4096, 10_000, 70_000, self.random.randrange(1, 50_000)))
         if self.random.random() < 0.3:
             offset &= -4096
         return offset, min(length, area - offset)
 
-    def note(self, *what: object) -> None:
-        self.did.append(" ".join(map(str, what)))
-        del self.did[:-50]
+    def note(self, *words: object) -> None:
+        self.history.append(" ".join(map(str, words)))
+        del self.history[:-50]
 
     def put(self, offset: int, data: bytes) -> None:
         self.grow(offset + len(data))
@@ -88,7 +89,7 @@ class Fsx:
     def read(self, fd: int) -> None:
         offset, length = self.span()
         self.note("read", offset, length)
-        assert os.pread(fd, length, self.base + offset) == self.model[offset : offset + length], self.story()
+        assert os.pread(fd, length, self.base + offset) == self.model[offset : offset + length], self.recent_calls()
 
     def write(self, fd: int) -> None:
         offset, length = self.span()
@@ -139,7 +140,7 @@ class Fsx:
         if length < 1 or abs(offset - target) < length:
             return
         self.note("copy", offset, length, "to", target)
-        # This call alone believes the size that the kernel remembers, which what another mount did reaches a moment later.
+        # Only this call relies on the kernel's cached size, which reflects another mount's change a moment later.
         wait_for(lambda: os.fstat(fd).st_size == self.base + len(self.model), "the kernel knows the size")
         assert os.copy_file_range(fd, fd, length, self.base + offset, self.base + target) == length
         self.put(target, bytes(self.model[offset : offset + length]))
@@ -150,8 +151,8 @@ class Fsx:
             return
         self.note("mmap write", offset, length)
         data = self.random.randbytes(length)
-        with self.mapped(fd, offset, length) as (view, at):
-            view[at : at + length] = data
+        with self.mapped(fd, offset, length) as (view, position):
+            view[position : position + length] = data
             view.flush()
         self.put(offset, data)
 
@@ -160,33 +161,33 @@ class Fsx:
         if not length or offset + length > len(self.model):
             return
         self.note("mmap read", offset, length)
-        with self.mapped(fd, offset, length) as (view, at):
-            assert view[at : at + length] == self.model[offset : offset + length], self.story()
+        with self.mapped(fd, offset, length) as (view, position):
+            assert view[position : position + length] == self.model[offset : offset + length], self.recent_calls()
 
     def mapped(self, fd: int, offset: int, length: int) -> Mapped:
         start = (self.base + offset) & -mmap.ALLOCATIONGRANULARITY
-        at = self.base + offset - start
-        return Mapped(mmap.mmap(fd, at + length, offset=start), at)
+        position = self.base + offset - start
+        return Mapped(mmap.mmap(fd, position + length, offset=start), position)
 
     def sync(self, fd: int) -> None:
         self.note("fsync")
         os.fsync(fd)
 
     def seek(self, fd: int) -> None:
-        """Whatever is not zero is data."""
+        """Check that SEEK_DATA skips only zeros."""
         offset, _ = self.span()
         self.note("seek", offset)
         try:
             data = os.lseek(fd, self.base + offset, os.SEEK_DATA) - self.base
         except OSError:
             data = len(self.model)
-        assert not any(self.model[offset:data]), self.story()
+        assert not any(self.model[offset:data]), self.recent_calls()
 
     calls = (read, read, write, write, write, truncate, allocate, punch, zero, copy, copy, map_write, map_read, sync, seek)
 
 
 class Mapped:
-    """A mapping that is closed in the end, and where in it the wanted byte is."""
+    """A context manager that yields a mapping and the position of the requested offset in it, and then closes the mapping."""
 
     def __init__(self, view: mmap.mmap, at: int) -> None:
         self.view = view
@@ -206,21 +207,23 @@ def second(cluster: Cluster) -> Iterator[Path]:
     cluster.unmount("second")
 
 
-@pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
-def test_one_mount(here: Path, base: int, budget: Budget) -> None:
+@pytest.mark.parametrize("base", [0, CHUNK_END - AREA // 2])
+def test_fsx_matches_the_model_on_one_mount(here: Path, base: int, budget: Budget) -> None:
     for seed in budget.seeds():
         Fsx([here / "f"], seed, base, reopen=False).run(750)
 
 
-@pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
-def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base: int, budget: Budget) -> None:
+@pytest.mark.parametrize("base", [0, CHUNK_END - AREA // 2])
+def test_fsx_matches_the_model_on_two_alternating_mounts(
+    cluster: Cluster, here: Path, second: Path, base: int, budget: Budget
+) -> None:
     there = second / here.relative_to(cluster.mountpoint)
     for seed in budget.seeds():
         Fsx([here / "f", there / "f"], seed, base, reopen=True).run(250)
 
 
-def test_in_a_volume_that_imposes_sync(synchronous: Cluster, budget: Budget) -> None:
-    one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - AREA // 2
+def test_fsx_matches_the_model_in_a_sync_volume(synchronous: Cluster, budget: Budget) -> None:
+    first_mount, second_mount, base = synchronous.mountpoint, synchronous.mount("second"), CHUNK_END - AREA // 2
     for seed in budget.seeds():
-        Fsx([one / "alone"], seed, base, reopen=False).run(750)
-        Fsx([one / "f", other / "f"], seed, base, reopen=True).run(250)
+        Fsx([first_mount / "alone"], seed, base, reopen=False).run(750)
+        Fsx([first_mount / "f", second_mount / "f"], seed, base, reopen=True).run(250)

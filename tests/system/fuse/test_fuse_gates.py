@@ -30,7 +30,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 
 @pytest.fixture(scope="module")
 def mounts(cluster: Cluster) -> Iterator[list[Path]]:
-    """Two mounts on which no timeout ends a name, or the wait for one."""
+    """Two mounts on which neither cached names nor the waits for their invalidation time out."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cluster, "mount_patch", endless_names.__name__)
         tops = [cluster.mount(name, "--entry-cache", "1h", "--attr-cache", "1h", "-o", "dirsync") for name in ("left", "right")]
@@ -48,7 +48,7 @@ def is_in_call(thread: int) -> bool:
 def test_a_mount_acknowledges_while_its_own_changes_lock_the_directory(
     cluster: Cluster, here: Path, mounts: list[Path], kind: str
 ) -> None:
-    """Each mount waited for a second, and then acknowledged although its kernel still had the name."""
+    """Regression: each mount waited for a second, and then acknowledged although its kernel still had the name cached."""
     for name in ("published", *(f"{side}-{rank}" for side in range(2) for rank in range(RANKS))):
         (here / name).touch()
     tops = [top / here.name for top in mounts]
@@ -63,7 +63,7 @@ def test_a_mount_acknowledges_while_its_own_changes_lock_the_directory(
         if kind not in ("rename", "unlink"):
             (tops[side] / name).unlink()
         with pytest.raises(FileNotFoundError):
-            os.close(os.open(tops[1 - side] / name, os.O_PATH))  # this uses nothing but the name
+            os.close(os.open(tops[1 - side] / name, os.O_PATH))  # O_PATH needs only the cached name
 
     with ThreadPoolExecutor(2 * RANKS) as pool:
         with frozen(cluster.server.pid):

@@ -1,4 +1,4 @@
-"""Real mounts under grants, with tokens. Each test has its own name, with a grant for the directory of that name."""
+"""Real mounts under grants, with tokens. Each test has its own identity, with a grant for the directory of the same name."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def cluster(module_home: Path) -> Iterator[Cluster]:
 
 
 def shell(script: str, directory: Path) -> None:
-    done = subprocess.run(["bash", "-ec", script], cwd=directory, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stderr
+    process = subprocess.run(["bash", "-ec", script], cwd=directory, capture_output=True, text=True, check=False)
+    assert not process.returncode, process.stderr
 
 
 def test_a_read_only_grant_mounts_read_only(cluster: Cluster) -> None:
     team = Team(cluster, "readers", "--mode", "read-only")
     assert "the grant of readers is read-only" in team.said
     assert team.token.stat().st_mode & 0o777 == 0o600
-    shown = keelfs("token", "show", "--json", env={**os.environ, "KEELFS_TOKEN": team.token.read_text()})
-    assert json.loads(shown.stdout).items() >= {"identity": "readers/token", "issuer": "admin", "expired": False}.items()
+    token_info = keelfs("token", "show", "--json", env={**os.environ, "KEELFS_TOKEN": team.token.read_text()})
+    assert json.loads(token_info.stdout).items() >= {"identity": "readers/token", "issuer": "admin", "expired": False}.items()
     top = team.mount()
     assert os.statvfs(top).f_flag & os.ST_RDONLY
     shell("flock -s old grep old old; ls -la; df .", top)
@@ -50,7 +50,7 @@ def test_a_read_only_grant_mounts_read_only(cluster: Cluster) -> None:
     assert (refused.returncode, "readers has no grant for 'test'" in refused.stderr) == (12, True)
 
 
-def test_a_squash_grant_maps_everybody(cluster: Cluster) -> None:
+def test_a_squash_grant_maps_all_users_to_one_owner(cluster: Cluster) -> None:
     team = Team(cluster, "mapped", "--as", "1000:100,200")
     shell("mkdir -m 770 group; echo text > group/file; chmod 660 group/file; chgrp -R 200 group", team.whole)
     top = team.mount()
@@ -59,14 +59,14 @@ def test_a_squash_grant_maps_everybody(cluster: Cluster) -> None:
     assert (cluster.holder(top / "own") is not None) == (DURABILITY == "async")
     assert errno_of(lambda: os.chown(top / "own/a", 0, 0)) == errno.EPERM
     assert refusal_to(User(7, 7), (top / "own/new").touch) == 0
-    found = {path.name: (path.stat().st_uid, path.stat().st_gid) for path in (team.whole / "own").iterdir()}
-    assert found == {"a": (1000, 200), "d": (1000, 200), "new": (1000, 100)}
+    owners = {path.name: (path.stat().st_uid, path.stat().st_gid) for path in (team.whole / "own").iterdir()}
+    assert owners == {"a": (1000, 200), "d": (1000, 200), "new": (1000, 100)}
     assert (team.whole / "own/a").stat().st_mode & 0o7777 == 0o755
     team.was_honest()
 
 
 @pytest.mark.full
-def test_only_listed_users_make_changes(cluster: Cluster) -> None:
+def test_only_the_users_listed_in_a_grant_can_make_changes(cluster: Cluster) -> None:
     team = Team(cluster, "listed", "--users", "1000,1001", "--groups", "100")
     top = team.mount()
     assert refusal_to(User(1001, 100), lambda: shell("mkdir d; seq 9000 > d/a; cp -a d e; echo > e/a; rm -r d", top)) == 0
@@ -77,7 +77,7 @@ def test_only_listed_users_make_changes(cluster: Cluster) -> None:
 
 
 @pytest.mark.full
-def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None:
+def test_an_append_only_grant_allows_additions_but_no_modifications(cluster: Cluster) -> None:
     team = Team(cluster, "logs", "--mode", "append-only")
     top, second = team.mount(), team.mount("2")
     (cluster.home / "large").write_bytes(os.urandom(1 << 20) * 70)
@@ -100,7 +100,9 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [("--mode", "append-only"), ("--as", "1000:100"), ()], ids=["mode", "flag", "root"])
 @pytest.mark.rotating(3)
-def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, terms: tuple[str, ...]) -> None:
+def test_an_append_only_log_accepts_more_flushes_than_the_slice_limit_of_a_chunk(
+    cluster: Cluster, terms: tuple[str, ...]
+) -> None:
     team = Team(cluster, f"appender{''.join(terms[:1])}", *terms)
     shell("chmod 666 old" if "--mode" in terms else "chmod 666 old; chattr +a old", team.whole)
     lines = [b"%99d\n" % number for number in range(CHUNK_SLICES_MAX + 100)]
@@ -114,39 +116,41 @@ def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, term
 
 @pytest.mark.full
 def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    def said(code: int, *words: object) -> str:
-        done = keelfs(*words, env=os.environ | {"HOME": str(certs)}, check=False)
-        assert done.returncode == code, done.stderr
-        return done.stdout + done.stderr
+    def output_of(code: int, *words: object) -> str:
+        process = keelfs(*words, env=os.environ | {"HOME": str(certs)}, check=False)
+        assert process.returncode == code, process.stderr
+        return process.stdout + process.stderr
 
     team, certs = Team(cluster, "speech", "--as", "7:7", "--sessions", 2), authority_in(cluster.home / "speech-certs")
     make_client(certs, "speech")
     flags = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "speech.crt", "--tls-key", certs / "speech.key")
     top = cluster.mount("speech", *flags, url=team.url)
-    assert "/speech/old" in said(0, "file", "info", top / "old")
-    assert "old" in said(0, "file", "summary", top)
-    said(0, "file", "clone", top / "old", top / "new")
-    assert "must cover both" in said(12, "file", "clone", top / "old", cluster.mountpoint / "new")
+    assert "/speech/old" in output_of(0, "file", "info", top / "old")
+    assert "old" in output_of(0, "file", "summary", top)
+    output_of(0, "file", "clone", top / "old", top / "new")
+    assert "must cover both" in output_of(12, "file", "clone", top / "old", cluster.mountpoint / "new")
     job = team.mount("2")
-    assert "speech/token" in said(0, "token", "show", team.token)
-    assert "A token is not enough" in said(12, "quota", "unset", job)
-    assert "--sessions" in said(11, "quota", "list", job)  # through the mount, which needs a third session
-    assert said(11, "file", "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
+    assert "speech/token" in output_of(0, "token", "show", team.token)
+    assert "A token is not enough" in output_of(12, "quota", "unset", job)
+    assert "--sessions" in output_of(11, "quota", "list", job)  # through the mount, which needs a third session
+    assert output_of(11, "file", "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
     with monkeypatch.context() as revoked:
         revoked.chdir(top.parent)
         revoked.setattr(os.path, "lexists", lambda _: False)
         assert (is_path(top.name), is_path("host")) == (True, False)
 
 
-def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: Callable[[], object], why: str) -> None:
+def check_access_is_lost_and_regained(
+    team: Team, top: Path, revoke: Callable[[], object], restore: Callable[[], object], reason: str
+) -> None:
     fd = os.open(top / "old", os.O_RDWR)
     try:
         assert os.pread(fd, 9, 0) == b"old\n"
-        take()
+        revoke()
         for act in (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(fd, 9, 0), lambda: os.write(fd, b"x")):
             wait_for(lambda act=act: errno_of(act) == errno.EACCES, "EACCES")
-        assert why in team.cluster.log(team.name)
-        give()
+        assert reason in team.cluster.log(team.name)
+        restore()
         wait_for(lambda: not errno_of((top / "new").touch), "access")
         assert os.pread(fd, 9, 0) == b"old\n"
     finally:
@@ -154,19 +158,23 @@ def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: C
 
 
 @pytest.mark.full
-def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
+def test_a_mount_loses_and_regains_access_as_its_grant_changes(cluster: Cluster) -> None:
     team = Team(cluster, "revoked")
     top = team.mount()
-    loses_and_regains(team, top, lambda: keelfs("grant", "revoke", team.name, team.url), team.grant, "has no grant")
+    check_access_is_lost_and_regained(
+        team, top, lambda: keelfs("grant", "revoke", team.name, team.url), team.grant, "has no grant"
+    )
     team.grant("--mode", "read-only")
     assert errno_of((top / "old").unlink) == errno.EROFS
 
 
 @pytest.mark.full
-def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
+def test_a_mount_loses_access_while_its_granted_directory_is_moved_or_replaced(cluster: Cluster) -> None:
     team, aside = Team(cluster, "moved"), cluster.mountpoint / "aside"
     top = team.mount()
-    loses_and_regains(team, top, lambda: team.whole.rename(aside), lambda: aside.rename(team.whole), "no directory")
+    check_access_is_lost_and_regained(
+        team, top, lambda: team.whole.rename(aside), lambda: aside.rename(team.whole), "no directory"
+    )
     with contextlib.suppress(OSError), (top / "old").open("r+b", buffering=0) as file:
         file.write(b"never stored")
         shell("rm -r moved; mkdir moved", cluster.mountpoint)
@@ -177,7 +185,7 @@ def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
 
 
 @pytest.mark.full
-def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
+def test_renewing_the_token_file_keeps_a_mount_working(cluster: Cluster) -> None:
     team = Team(cluster, "renewed")
     team.renew("--ttl", "10s")
     top = team.mount()
@@ -187,13 +195,13 @@ def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
         wait_for(lambda: file.write(b"x") and (top / "d/f").write_text("x") and "is back" in cluster.log(team.name), "renewal")
         os.fsync(file.fileno())
     assert "[error" not in cluster.log(team.name)
-    loses_and_regains(team, top, lambda: None, team.renew, "the token expired")
+    check_access_is_lost_and_regained(team, top, lambda: None, team.renew, "the token expired")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [(), ("--as", "1000:100")], ids=["any", "squashed"])
 @pytest.mark.rotating(2)
-def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: tuple[str, ...]) -> None:
+def test_git_and_unlinked_open_files_work_under_a_subdirectory_grant(cluster: Cluster, terms: tuple[str, ...]) -> None:
     team = Team(cluster, f"programs{len(terms)}", *terms)
     top = team.mount()
     git = "git --git-dir=.git -c user.name=a -c user.email=a@example.org"

@@ -1,4 +1,4 @@
-"""While the object store hangs, a killed program ends within seconds, and cached data stays readable."""
+"""While the object store hangs, a killed program exits within seconds, and cached data stays readable."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ def started(code: str, path: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 
 class Gate(Proxy):
-    """The store closes each connection after its answer, so it is enough to hold up the new ones."""
+    """A proxy that can make the store hang.
+
+    The store closes each connection after its answer, so it is enough to block new connections.
+    """
 
     def __init__(self, target: int) -> None:
         self._passes = threading.Event()
@@ -76,7 +79,7 @@ class Gate(Proxy):
 
 @pytest.fixture(scope="module")
 def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Gate]]:
-    """Without leases, so that a close waits for the store."""
+    """A cluster and the gate in front of its store. The mounts take no leases, so that a close waits for the store."""
     with (
         Gate(moto) as proxy,
         contextlib.closing(Bucket(moto, proxy.port)) as bucket,
@@ -90,7 +93,7 @@ def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Gate]]:
         yield cluster, proxy
 
 
-def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Gate]) -> None:
+def test_killed_programs_exit_and_cached_reads_work_while_the_store_hangs(site: tuple[Cluster, Gate]) -> None:
     cluster, proxy = site
     top = cluster.mountpoint
     assert (top / "cached").read_bytes() == DATA
@@ -101,7 +104,7 @@ def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Gate]) 
             processes[name] = process = stack.enter_context(started(code, top / name))
             assert process.stdout.readline() == b"open\n"
             wait_for(lambda: process.poll() or report_of(top).requests_waiting > waiting, name, every_s=0.05)  # noqa: B023
-        with started(PROGRAMS["direct"], top / "cached") as reader:  # past the kernel's cache
+        with started(PROGRAMS["direct"], top / "cached") as reader:  # bypasses the page cache
             assert reader.wait(DEADLINE_S) == 0
         for name, process in processes.items():
             process.terminate()
@@ -110,8 +113,11 @@ def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Gate]) 
     wait_for(lambda: (cluster.home / "writer/writer").read_bytes() == bytes(1 << 20), "the killed writer's data", every_s=0.1)
 
 
-def test_a_close_on_exec_that_waits_does_not_stop_the_mount(site: tuple[Cluster, Gate]) -> None:
-    """To check on the program, the mount waited for a lock that execve(2) held. Recent kernels close first."""
+def test_a_blocked_close_on_exec_does_not_block_the_mount(site: tuple[Cluster, Gate]) -> None:
+    """Regression: to check whether the program was killed, the mount waited for a lock that execve(2) held.
+
+    Recent kernels close the descriptors first.
+    """
     cluster, proxy = site
     top = cluster.mountpoint
     code = "os.write(opened(os.O_WRONLY | os.O_CREAT), bytes(1 << 20)); os.execlp('true', 'true')"
@@ -122,7 +128,7 @@ def test_a_close_on_exec_that_waits_does_not_stop_the_mount(site: tuple[Cluster,
         assert process.wait(DEADLINE_S) == 0
 
 
-def test_the_timeout_ends_a_read_and_the_next_one_works(site: tuple[Cluster, Gate]) -> None:
+def test_the_store_timeout_fails_a_read_and_a_later_read_succeeds(site: tuple[Cluster, Gate]) -> None:
     cluster, proxy = site
     path = cluster.mount("impatient", "--store-timeout", "1s") / "cached"
     with proxy.hanging(), pytest.raises(OSError, match="Input/output error"):
@@ -130,31 +136,34 @@ def test_the_timeout_ends_a_read_and_the_next_one_works(site: tuple[Cluster, Gat
     assert "has not answered for 1 s" in cluster.log("impatient")
 
     def read() -> bytes | None:
-        with contextlib.suppress(OSError):  # a busy machine may need more than the second
+        with contextlib.suppress(OSError):  # a busy machine may exceed the 1 s timeout
             return path.read_bytes()
 
     assert wait_for(read) == DATA
 
 
-def test_a_read_that_gets_its_data_while_disconnected_ends_where_the_file_was_cut(site: tuple[Cluster, Gate]) -> None:
-    """The read failed, so that the kernel would repeat it. The reconnect overtook the repetition, which then ended in zeros."""
+def test_a_read_that_completes_while_disconnected_stops_at_the_truncated_size(site: tuple[Cluster, Gate]) -> None:
+    """Regression: the read returned zeros beyond the new end.
+
+    The mount had failed it so that the kernel would retry, but the reconnect overtook that retry.
+    """
     cluster, store = site
     there = cluster.home / "writer/cut"
     there.write_bytes(DATA[:20_000])
-    with Proxy(int(cluster.address.rpartition(":")[2])) as line, ThreadPoolExecutor(1) as thread:
-        reach_through(line.port)
-        here = cluster.mount("away", url=cluster.url.replace(cluster.address, f"127.0.0.1:{line.port}")) / "cut"
-        with open(here, "rb", buffering=0) as held:
+    with Proxy(int(cluster.address.rpartition(":")[2])) as meta_proxy, ThreadPoolExecutor(1) as thread:
+        reach_through(meta_proxy.port)
+        here = cluster.mount("away", url=cluster.url.replace(cluster.address, f"127.0.0.1:{meta_proxy.port}")) / "cut"
+        with open(here, "rb", buffering=0) as file:
             os.truncate(there, 7)
             wait_for(lambda: not store.is_used, "the end of earlier requests")
             with store.hanging():
                 # Unlike os.pread, the C function does not hide EINTR.
-                reading = thread.submit(ctypes.CDLL(None).read, held.fileno(), found := ctypes.create_string_buffer(100), 100)
+                reading = thread.submit(ctypes.CDLL(None).read, file.fileno(), buffer := ctypes.create_string_buffer(100), 100)
                 wait_for(lambda: store.is_used, "the request for the data")
-                line.off()
+                meta_proxy.off()
                 wait_for(lambda: "is lost" in cluster.log("away"), "the mount to notice")
             wait_for(lambda: not store.is_used, "the data")
-            line.on()
+            meta_proxy.on()
             assert reading.result() == 7
-            assert found[:7] == DATA[:7]
+            assert buffer[:7] == DATA[:7]
         cluster.unmount("away")

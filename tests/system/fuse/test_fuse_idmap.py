@@ -49,8 +49,8 @@ def pod() -> Iterator[int]:
 
 
 def access_of(path: Path) -> tuple[int, int, int]:
-    found = path.stat()
-    return found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)
+    status = path.stat()
+    return status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)
 
 
 @pytest.mark.full
@@ -78,21 +78,21 @@ def test_users_of_a_container_own_their_files_also_after_a_takeover(pod: int, he
 def test_a_former_owner_cannot_change_the_mode(pod: int, here: Path, there: Path, user: User, new_uid: int) -> None:
     def attempt() -> Any:
         fd = os.open("f", os.O_CREAT, 0o600)
-        os.write(go, b"\n")
-        os.read(done, 1)
+        os.write(start_fd, b"\n")
+        os.read(done_fd, 1)
         return outcome(lambda: os.fchmod(fd, 0o4777))
 
     script = f"read _; chown {new_uid} '{here}/f'"
-    with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
-        assert other.stdin is not None
-        assert other.stdout is not None
-        go, done = other.stdin.fileno(), other.stdout.fileno()
+    with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as chown_process:
+        assert chown_process.stdin is not None
+        assert chown_process.stdout is not None
+        start_fd, done_fd = chown_process.stdin.fileno(), chown_process.stdout.fileno()
         assert contained(pod, there, user, attempt) == "EPERM"
     assert access_of(here / "f") == (new_uid, user.gid, 0o600)
 
 
 @pytest.mark.full
-def test_a_user_namespace_makes_nobody_root(pod: int, here: Path, there: Path) -> None:
+def test_root_in_a_user_namespace_is_not_treated_as_real_root(pod: int, here: Path, there: Path) -> None:
     (here / "f").touch()
     os.setxattr(here / "f", "trusted.secret", b"")
     assert os.listxattr(there / "f") == ["trusted.secret"]
@@ -104,7 +104,7 @@ def test_a_user_namespace_makes_nobody_root(pod: int, here: Path, there: Path) -
 
 
 @pytest.mark.full
-def test_the_csi_driver_publishes_a_volume_that_can_be_mapped(cluster: Cluster, home: Path, pod: int) -> None:
+def test_the_csi_driver_publishes_a_volume_that_can_be_id_mapped(cluster: Cluster, home: Path, pod: int) -> None:
     with staging(cluster, home) as scene:
         target = scene.use(volume_capability=capability(mount_flags=["idmap"]))
         target.chmod(0o777)
@@ -114,7 +114,7 @@ def test_the_csi_driver_publishes_a_volume_that_can_be_mapped(cluster: Cluster, 
         scene.leave()
 
 
-def test_a_rootless_mount_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idmap_is_refused_for_a_rootless_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fuse_mount, "outer_user", lambda: (ALICE.uid, ALICE.gid))
     url, cache = VolumeUrl.parse("keel://host/main"), CacheSettings((tmp_path,), 0)
     config = fuse_mount.MountConfig(url=url, cache=cache, mountpoint=tmp_path, options=("idmap",))
@@ -122,13 +122,13 @@ def test_a_rootless_mount_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyP
         fuse_mount._check_idmap(config, config.mount_options(), Terms())  # noqa: SLF001
 
 
-def test_squashing_is_refused(cluster: Cluster, tmp_path: Path) -> None:
-    done = cluster.keelfs("mount", cluster.url, tmp_path, "-o", "idmap", "--squash", "root", check=False)
-    assert "idmap does not work with" in done.stderr
+def test_idmap_is_refused_together_with_squash(cluster: Cluster, tmp_path: Path) -> None:
+    refusal = cluster.keelfs("mount", cluster.url, tmp_path, "-o", "idmap", "--squash", "root", check=False)
+    assert "idmap does not work with" in refusal.stderr
 
 
 @pytest.mark.full
-def test_commands_do_not_get_past_an_id_map(pod: int, there: Path) -> None:
+def test_user_commands_cannot_reach_the_mount_through_an_id_map(pod: int, there: Path) -> None:
     name = ChannelCall("0" * 32, "open").encode()
     for joins in (True, False):
         assert contained(pod, there, ALICE, lambda: os.getxattr("/", name).decode(), joins=joins) == "ESRCH"

@@ -60,18 +60,20 @@ class Site:
         return json.loads(self.cluster.keelfs(*words, "--json").stdout)
 
     def refusal(self, *words: object) -> str:
-        done = self.cluster.keelfs(*words, check=False)
-        assert done.returncode
-        return done.stderr
+        process = self.cluster.keelfs(*words, check=False)
+        assert process.returncode
+        return process.stderr
 
     def sessions(self, *names: str) -> int:
         with self.cluster.admin() as client:
-            return sum(one.volume in names for one in client.of_group(2).status().sessions)
+            return sum(session.volume in names for session in client.of_group(2).status().sessions)
 
     def sh(self, script: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(["bash", "-ec", script], cwd=self.here, capture_output=True, text=True, check=False, timeout=120)
-        assert not check or not done.returncode, done.stdout + done.stderr
-        return done
+        process = subprocess.run(
+            ["bash", "-ec", script], cwd=self.here, capture_output=True, text=True, check=False, timeout=120
+        )
+        assert not check or not process.returncode, process.stdout + process.stderr
+        return process
 
 
 @pytest.fixture(scope="module")
@@ -114,23 +116,23 @@ def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_p
 
 
 @pytest.mark.full
-def test_commands_that_stay_on_one_file_system_delete_nothing_in_an_attached_volume(site: Site) -> None:
+def test_one_file_system_options_protect_an_attached_volume_from_deletion(site: Site) -> None:
     site.sh("mkdir project empty")
     site.attach("project/data")
     site.sh("mkdir project/data/sub; touch project/data/set project/data/sub/set")
     for command in ("rm -rf --one-file-system project", "find project -xdev -delete", "rsync -ax --delete empty/ project/"):
-        done = site.sh(f"touch project/code; {command}", check=False)
-        assert done.returncode
-        assert "project/data" in done.stderr
+        removal = site.sh(f"touch project/code; {command}", check=False)
+        assert removal.returncode
+        assert "project/data" in removal.stderr
         assert site.sh("find project -type f | sort").stdout.split() == ["project/data/set", "project/data/sub/set"]
     site.sh("cd project/data; find . -xdev -mindepth 1 -delete")
     assert not os.listdir(site.here / "project/data")
 
 
-def test_a_junction_is_like_a_mount_point(site: Site) -> None:
+def test_a_junction_behaves_like_a_mount_point(site: Site) -> None:
     (site.here / "up").mkdir()
     name, junction = site.attach("up/j", "--capacity", "1GiB"), site.here / "up/j"
-    assert [(one.name, one.is_dir()) for one in os.scandir(site.here / "up")] == [("j", True)]
+    assert [(entry.name, entry.is_dir()) for entry in os.scandir(site.here / "up")] == [("j", True)]
     assert site.sessions(name) == 0
 
     (junction / "f").write_text("inside")
@@ -174,13 +176,13 @@ def test_the_kernel_checks_the_permissions_of_the_attached_root(site: Site) -> N
         volume.mkdir("secret")
         volume.chmod("/", 0o700)
     nobody = "setpriv --reuid 65534 --regid 65534 --clear-groups"
-    for _ in range(2):  # with the volume closed, and open
+    for _ in range(2):  # first before the mount has opened the volume, then after
         assert "Permission denied" in site.sh(f"{nobody} ls . j", check=False).stderr
     (site.here / "j").chmod(0o755)
     assert site.sh(f"{nobody} ls j").stdout == "secret\n"
 
 
-def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(site: Site) -> None:
+def test_a_cyclic_duplicate_or_dangling_junction_affects_no_other_path(site: Site) -> None:
     first, second = site.attach("a"), site.attach("b")
     assert "attached elsewhere in this volume" in site.refusal("volume", "attach", first, site.here / "c")
     assert "no volume" in site.refusal("volume", "attach", "missing", site.here / "c")
@@ -188,7 +190,10 @@ def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(si
     site.cluster.keelfs("volume", "attach", "test", site.here / "a/top")
     site.cluster.keelfs("volume", "attach", first, f"{site.url}/b/again")
     assert errno_of(os.listdir, site.here / "a/top") == errno_of(os.listdir, site.here / "b/again") == errno.ELOOP
-    assert [one["volume"] for one in site.json("volume", "junctions", site.here, "--cross-junctions")] == [first, second]
+    assert [junction["volume"] for junction in site.json("volume", "junctions", site.here, "--cross-junctions")] == [
+        first,
+        second,
+    ]
     site.cluster.keelfs("volume", "detach", site.here / "a/top")
 
     site.cluster.keelfs("volume", "destroy", site.cluster.url_of(second), "--force", "--yes")
@@ -211,7 +216,7 @@ def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) ->
 
 @pytest.mark.full
 def test_a_read_that_hangs_below_a_junction_blocks_no_lock_elsewhere(site: Site) -> None:
-    """The kernel cannot drop the page that is being read, and the lock once waited for that."""
+    """Regression: the lock waited for the kernel to drop a page, which it cannot do while that page is being read."""
     name, log = site.attach("j"), site.cluster.mounts["mnt"].log
     with keelfs.Volume(site.cluster.url_of(name)) as volume:
         volume.write_bytes("/f", bytes(1 << 27))
@@ -229,7 +234,7 @@ def test_a_read_that_hangs_below_a_junction_blocks_no_lock_elsewhere(site: Site)
 
 
 @pytest.mark.full
-def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: Site) -> None:
+def test_commands_act_on_the_volume_of_their_path_and_report_skipped_junctions(site: Site) -> None:
     name, run = site.attach("j", "--trash-days", 1), site.cluster.keelfs
     site.sh("mkdir j/d; echo 1 > j/d/f; echo 2 > j/gone; rm j/gone; echo 3 > f")
     for top in (f"{site.here}/j", f"{site.url}/j"):
@@ -244,23 +249,23 @@ def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: 
     run("file", "clone", f"{site.url}/j/d", f"{site.url}/j/e")
     assert "different volumes" in site.refusal("file", "clone", site.here / "f", site.here / "j/g")
 
-    stops = f"stops at 1 junction: j (volume {name})"
-    assert stops in run("file", "summary", site.here).stderr
+    notice = f"stops at 1 junction: j (volume {name})"
+    assert notice in run("file", "summary", site.here).stderr
     assert site.json("file", "summary", site.url, "--cross-junctions")["junctions"][0]["summary"]["files"] == 2
     history = run("watch", site.here, "--history")
-    assert stops in history.stderr
+    assert notice in history.stderr
     assert f"{name}:/d/f" not in history.stdout
     assert f"{name}:/d/f" in run("watch", site.here, "--history", "--cross-junctions").stdout
-    assert stops in run("grant", "add", "ann", site.here).stderr
+    assert notice in run("grant", "add", "ann", site.here).stderr
     run("grant", "add", "ann", site.here, "--mode", "read-only", "--cross-junctions", "--replace")
-    held = site.json("grant", "show", "ann", site.cluster.address)["grants"]
-    assert sorted((one["volume"], one["mode"]) for one in held) == [("test", "read-only"), (name, "read-only")]
+    grants = site.json("grant", "show", "ann", site.cluster.address)["grants"]
+    assert sorted((grant["volume"], grant["mode"]) for grant in grants) == [("test", "read-only"), (name, "read-only")]
 
-    assert stops in run("snapshot", "create", site.here, "one").stderr
+    assert notice in run("snapshot", "create", site.here, "one").stderr
     assert os.listdir(site.here / ".snapshots/one/j") == []
     run("snapshot", "create", site.url, "two", "--cross-junctions")
     assert (site.here / "j/.snapshots/two/d/f").read_text() == "1\n"
-    assert [one["name"] for one in site.json("snapshot", "list", f"{site.url}/j")] == ["two"]
+    assert [snapshot["name"] for snapshot in site.json("snapshot", "list", f"{site.url}/j")] == ["two"]
     run("snapshot", "restore", site.here, "one")
     assert (site.here / "j/d/f").exists()
 
@@ -270,12 +275,12 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
     monkeypatch.setattr(volumes, "OPEN_MAX", 1)
     first, second = site.attach("a"), site.attach("b")
     with keelfs.Volume(site.url) as volume:
-        assert sorted(one.name for one in volume.scandir("/")) == ["a", "b"]
+        assert sorted(entry.name for entry in volume.scandir("/")) == ["a", "b"]
         assert site.sessions(first) == 0
-        with volume.open("a/f", "ab") as held:
-            held.write(b"one")
+        with volume.open("a/f", "ab") as file:
+            file.write(b"one")
             volume.mkdir("b/d")
-            held.write(b" two")
+            file.write(b" two")
         assert errno_of(volume.rename, "a/f", "b/f") == errno_of(volume.clone, "a/f", "g") == errno.EXDEV
         assert volume.stat("a/../b/d").st_ino != volume.stat("a/f").st_ino
         volume.create_snapshot("a", "s")
@@ -306,21 +311,23 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
 
 @pytest.mark.full
 @pytest.mark.leases
-def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_fsspec_move_removes_its_sources_only_once_the_copies_are_durable(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     name, unsaved, unlink = site.attach("j"), [], Namespace.unlink
     files = fsspec.filesystem("keel", skip_instance_cache=True, leases=True)
     files.pipe_file(f"{site.url}/f", data := bytes(10_000))
     files.mkdir(f"{site.url}/j/d")
     volume = runner().call(lambda: files._volumes.top(files._strip_protocol(site.url))).volume  # noqa: SLF001  # its connection
 
-    async def watched(*arguments: Any) -> None:
+    async def recording_unlink(*arguments: Any) -> None:
         await volume.run(note_unsaved)
         await unlink(*arguments)
 
     async def note_unsaved(client: Any) -> None:
         unsaved.append(client.files.volumes.named(name) in client.files.volumes.unsaved())
 
-    monkeypatch.setattr(Namespace, "unlink", watched)
+    monkeypatch.setattr(Namespace, "unlink", recording_unlink)
     files.mv([f"{site.url}/f"], [f"{site.url}/j/d/f"])
     files.disconnect()
     assert (unsaved, (site.here / "j/d/f").read_bytes()) == ([False], data)
@@ -338,7 +345,7 @@ def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, mon
     ],
     ids=lambda options: options[0],
 )
-def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object, ...]) -> None:
+def test_mounts_with_non_default_options_cross_junctions(site: Site, options: tuple[object, ...]) -> None:
     site.attach("j")
     (site.here / "j").chmod(0o777)
     other, data = site.cluster.mount("other", *options, url=site.url), os.urandom(5 << 20)
@@ -350,17 +357,17 @@ def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object
 
 
 @pytest.mark.full
-def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Site) -> None:
+def test_grants_and_tokens_cover_attached_volumes_only_with_cross_junctions(site: Site) -> None:
     site.attach("j")
     token = site.cluster.home / "bob.token"
     site.cluster.keelfs("grant", "add", "bob", site.url)
     assert "stops at 1 junction" in site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token).stderr
     with keelfs.Volume(site.url, token_file=token) as volume:
-        assert [one.name for one in volume.scandir("/")] == ["j"]
+        assert [entry.name for entry in volume.scandir("/")] == ["j"]
         assert errno_of(volume.listdir, "j") == errno.EACCES
     assert errno_of(lambda: keelfs.Volume(f"{site.url}/j", token_file=token)) == errno.EACCES
-    made = site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token, "--cross-junctions")
-    assert "bob has no grant for the attached volume" in made.stderr
+    creation = site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token, "--cross-junctions")
+    assert "bob has no grant for the attached volume" in creation.stderr
     site.cluster.keelfs("grant", "add", "bob", site.url, "--cross-junctions")
     (site.here / "j/f").touch()
     with keelfs.Volume(site.url, token_file=token) as volume:
@@ -368,13 +375,13 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
 
 
 @pytest.mark.full
-def test_a_revocation_names_the_grants_that_stay_and_follows_a_junction(site: Site) -> None:
+def test_grant_revoke_reports_remaining_grants_and_resolves_junctions(site: Site) -> None:
     name = site.attach("j")
     site.cluster.keelfs("grant", "add", "dave", f"{site.url}/j", "--mode", "read-only")
     assert f"for volume {name} would lose" in site.refusal("grant", "add", "dave", site.url, "--cross-junctions")
     site.cluster.keelfs("grant", "add", "dave", site.url)
     assert "dave still has 1 grant" in site.cluster.keelfs("grant", "revoke", "dave", site.url).stderr
-    assert [one["volume"] for one in site.json("grant", "revoke", "dave", f"{site.url}/j")] == [name]
+    assert [grant["volume"] for grant in site.json("grant", "revoke", "dave", f"{site.url}/j")] == [name]
 
 
 @pytest.mark.full
@@ -382,12 +389,21 @@ def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site:
     shared, token = site.attach("shared"), site.cluster.home / "carol.token"
     site.cluster.keelfs("grant", "add", "carol", site.url, "--cross-junctions")
     private, certificate = site.attach("private"), make_client(authority_in(site.cluster.home / "carol"), "carol")
-    own = ("--tls-ca", certificate.with_name("ca.crt"), "--tls-cert", certificate, "--tls-key", certificate.with_suffix(".key"))
-    made = site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)
-    assert f"volume {private} is left out" in made.stderr
+    tls_options = (
+        "--tls-ca",
+        certificate.with_name("ca.crt"),
+        "--tls-cert",
+        certificate,
+        "--tls-key",
+        certificate.with_suffix(".key"),
+    )
+    creation = site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *tls_options)
+    assert f"volume {private} is left out" in creation.stderr
     assert site.json("token", "show", token)["attached"] == [shared]
     site.cluster.keelfs("volume", "destroy", site.cluster.url_of(shared), "--force", "--yes")
-    site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)  # a renewal must not fail
+    site.cluster.keelfs(
+        "token", "create", site.url, "--cross-junctions", "--out", token, *tls_options
+    )  # a renewal must not fail
 
 
 @pytest.mark.full
@@ -399,7 +415,7 @@ def test_a_token_for_a_path_below_a_junction_is_refused_with_the_right_url(site:
 
 
 @pytest.mark.full
-def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
+def test_an_attached_encrypted_volume_needs_its_key(site: Site) -> None:
     key = site.cluster.home / "volume.key"
     site.cluster.keelfs("volume", "key", "create", key)
     site.attach("a", "--key-file", key)
@@ -414,7 +430,7 @@ def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Site) -> None:
+def test_an_attached_volume_keeps_working_while_the_first_group_hangs(site: Site) -> None:
     site.attach("j")
     inside = os.open(site.here / "j", os.O_DIRECTORY)
     with frozen(site.cluster.server.pid):
@@ -438,23 +454,23 @@ def test_a_sync_of_the_mount_point_makes_attached_volumes_durable(site: Site, dr
     os.fsync(root)
     os.close(root)
     site.cluster.kill_mount("crashing")
-    assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 50
+    assert [path.read_bytes() for path in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 50
 
 
 @pytest.mark.full
 def test_a_crash_after_a_move_across_a_junction_keeps_the_files(site: Site) -> None:
-    """The removals used to be durable at once, and the copies a second later."""
+    """Regression: the removals were durable at once, but the copies only a second later."""
     site.attach("j")
     site.sh(f"mkdir d; for n in $(seq 20); do head -c 10000 /dev/zero > d/$n; done; sync {site.cluster.mountpoint}")
     mount = site.cluster.mount("crashing", url=site.url)
     subprocess.run(["mv", mount / "d", mount / "j"], check=True)
     site.cluster.kill_mount("crashing")
-    assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 20
+    assert [path.read_bytes() for path in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 20
 
 
 @pytest.mark.full
-def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site) -> None:
-    """The end of the idle session used to swallow the EIO, and `keelfs umount` did not name the file."""
+def test_a_lost_write_below_a_junction_is_reported_even_after_the_idle_timeout(site: Site) -> None:
+    """Regression: closing the idle session swallowed the EIO, and `keelfs umount` did not name the file."""
     name = site.attach("j")
     site.cluster.mount_patch = late_mount.__name__
     try:
@@ -463,7 +479,7 @@ def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site)
         site.cluster.mount_patch = ""
     other = site.attach("other")
     (mount / "j/d").mkdir()
-    inside = os.open(mount / "j/d", os.O_DIRECTORY)  # it keeps the session
+    inside = os.open(mount / "j/d", os.O_DIRECTORY)  # keeps the session open
     (mount / "j/d/f").write_text("mine")
     os.fsync(inside)
     pid = site.cluster.mounts["away"].pid
@@ -480,13 +496,13 @@ def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site)
     assert [errno_of(os.fsync, root) for _ in range(2)] == [errno.EIO, 0]
     os.close(root)
     wait_for(lambda: site.sessions(name) == 1, "the end of the session, after its report", every_s=0.5)
-    said = site.cluster.keelfs("umount", mount, check=False).stderr
+    stderr = site.cluster.keelfs("umount", mount, check=False).stderr
     site.cluster.mounts.pop("away").wait()
-    assert f"set aside d/f as {site.cluster.url_of(name)}/d/f" in said
+    assert f"set aside d/f as {site.cluster.url_of(name)}/d/f" in stderr
 
 
 @pytest.mark.full
-def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
+def test_junctions_and_open_files_survive_volume_moves(site: Site) -> None:
     outer, inner = site.attach("a"), site.attach("a/b")
     with (site.here / "a/b/f").open("wb", buffering=0) as file:
         for name in (outer, inner):
@@ -499,7 +515,7 @@ def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mount_limits_its_sessions_for_attached_volumes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site.cluster, "mount_patch", low_limits.__name__)
     site.here = site.cluster.mount("limited") / site.here.name
     names = [site.attach(str(number)) for number in range(low_limits.OPEN_VOLUMES_MAX + 3)]
@@ -512,8 +528,8 @@ def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site, monkeypatch
 @pytest.mark.full
 def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
     name = site.attach("j")
-    words = [sys.executable, "-m", "keelfs", "watch", site.url, "--cross-junctions"]
-    with (log := site.cluster.home / "watch.log").open("w") as out, subprocess.Popen(words, stdout=out) as watch:
+    argv = [sys.executable, "-m", "keelfs", "watch", site.url, "--cross-junctions"]
+    with (log := site.cluster.home / "watch.log").open("w") as out, subprocess.Popen(argv, stdout=out) as watch:
         try:
             wait_for(
                 lambda: (
@@ -531,8 +547,8 @@ def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
             sys.exit(os.wait()[1] != 0)
         print(file.read().decode(), end="")
     """
-    read = subprocess.run([sys.executable, "-c", program, site.url], capture_output=True, text=True, check=True)
-    assert read.stdout == (site.here / "j/f").read_text()
+    reader = subprocess.run([sys.executable, "-c", program, site.url], capture_output=True, text=True, check=True)
+    assert reader.stdout == (site.here / "j/f").read_text()
 
 
 @pytest.mark.full
@@ -566,7 +582,7 @@ def test_a_restored_copy_has_empty_directories_for_the_junctions_of_its_backup(s
 
 
 @pytest.mark.full
-def test_a_cached_link_of_an_idle_volume_is_read_again_so_that_it_counts_as_used(site: Site) -> None:
+def test_reading_a_cached_symlink_of_an_idle_volume_reopens_its_session(site: Site) -> None:
     name = site.attach("j")
     site.cluster.mount_patch = late_mount.__name__
     try:

@@ -31,7 +31,7 @@ def contents(mappings: list[mmap.mmap]) -> list[bytes]:
 
 @contextlib.contextmanager
 def mapped(cluster: Cluster, here: Path, name: str, *options: str) -> Iterator[tuple[Proxy, Path, list[mmap.mmap]]]:
-    """A mount behind a proxy, which has mapped and read FILES files."""
+    """Start a mount behind a proxy, and map and read FILES files. Yield the proxy, the directory and the mappings."""
     for number in range(FILES):
         (here / str(number)).write_bytes(OLD)
     with Proxy(int(cluster.address.rpartition(":")[2])) as proxy, contextlib.ExitStack() as stack:
@@ -58,11 +58,12 @@ def test_after_a_restart_only_changed_files_are_read_again(cluster: Cluster, her
     name = f"{logged_reads.PATIENT}-{options}"
     with mapped(cluster, here, name, "-o", options) as (proxy, _, mappings), ThreadPoolExecutor(1) as thread:
         proxy.off()
-        missed = thread.submit(overwrite, here / "0")
+        missed_write = thread.submit(overwrite, here / "0")
         wait_for(lambda: (here / "0").read_bytes() == NEW, "the write")
         proxy.on()
-        missed.result(DEADLINE_S)
-        wait_for(lambda: "service is back" in cluster.log(name), "the reconnect")  # its lease is longer than the server's
+        missed_write.result(DEADLINE_S)
+        # The patched mount trusts its lease for longer than the server waits.
+        wait_for(lambda: "service is back" in cluster.log(name), "the reconnect")
         cluster.server.kill()
         cluster.server.start()
         wait_for(lambda: cluster.log(name).count("service is back") > 1, "the second reconnect")
@@ -71,7 +72,7 @@ def test_after_a_restart_only_changed_files_are_read_again(cluster: Cluster, her
         assert cluster.log(name).count(logged_reads.READ) == FILES + 2
 
 
-def test_a_mount_that_stays_cut_off_shows_no_old_page_and_asks_only_about_changed_files(cluster: Cluster, here: Path) -> None:
+def test_a_partitioned_mount_serves_no_stale_page_and_refreshes_only_changed_files(cluster: Cluster, here: Path) -> None:
     with mapped(cluster, here, "cut") as (proxy, top, mappings), open(top / "0", "rb") as file, ThreadPoolExecutor(1) as thread:
         proxy.off()
         try:

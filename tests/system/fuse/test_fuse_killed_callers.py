@@ -19,7 +19,7 @@ from tests.system.fuse import stuck_calls
 
 pytestmark = pytest.mark.full
 
-#: Exits by itself and waits in its last close, where no signal reaches it.
+#: This caller exits by itself and blocks in its last close, where no signal can reach it.
 EXITS = "write_and_exit"
 _UNKNOWN_IOCTL = 0x7A7A
 
@@ -39,38 +39,44 @@ class Caller:
         self.process.stdin.flush()
 
     def settled(self) -> bool:
-        """It has ended, or waits in the kernel: for an answer, or for more input."""
+        """Return whether the process has exited, or is blocked on a FUSE reply or on its standard input."""
         if self.process.poll() is not None:
             return True
-        waits = Path(f"/proc/{self.process.pid}/wchan").read_text()
-        return waits == "request_wait_answer" or "pipe_read" in waits
+        wait_channel = Path(f"/proc/{self.process.pid}/wchan").read_text()
+        return wait_channel == "request_wait_answer" or "pipe_read" in wait_channel
 
-    def sleeps(self) -> str:
-        """How often it has gone to sleep."""
+    def context_switches(self) -> str:
+        """Return the process's number of voluntary context switches, or "" if it has exited."""
         if self.process.poll() is not None:
             return ""
         return Path(f"/proc/{self.process.pid}/status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[0]
 
 
 def wait_until_stuck(callers: Collection[Caller], root: int) -> None:
-    """Until the mount has read each caller's last request. `root`: a descriptor of the mount's root.
+    """Wait until the mount has read each caller's last request. `root` is a descriptor of the mount's root.
 
-    A caller that waits for an answer may still be at a lookup, which the mount answers soon. If it is killed then, it never
-    makes its call. The mount reads requests in order, so one that it refuses at once shows that it has read the earlier ones.
+    A caller that waits for a reply may still be in a lookup, which the mount answers soon. If it were killed then, it would
+    never make its call. The mount reads requests in order, so its refusal of an unknown ioctl shows that it has read all
+    earlier ones.
     """
 
     def are_stuck() -> bool:
-        before = [(caller.sleeps(), caller.settled()) for caller in callers]
+        before = [(caller.context_switches(), caller.settled()) for caller in callers]
         with pytest.raises(OSError, match="Inappropriate ioctl"):
             fcntl.ioctl(root, _UNKNOWN_IOCTL)
-        return before == [(caller.sleeps(), True) for caller in callers] and all(caller.settled() for caller in callers)
+        return before == [(caller.context_switches(), True) for caller in callers] and all(
+            caller.settled() for caller in callers
+        )
 
     wait_for(are_stuck, "all callers to wait")
 
 
 @pytest.fixture
 def frozen(home: Path) -> Iterator[tuple[Cluster, dict[str, Caller]]]:
-    """Every call is under way, and the server does not answer. Without leases, or the mount would answer itself."""
+    """A cluster with a stopped server, and a caller in the middle of each call.
+
+    The mount takes no leases, because it would otherwise answer the calls itself.
+    """
     with Cluster(home) as cluster:
         cluster.start_mounted("-o", "dirsync")
         callers: dict[str, Caller] = {}
@@ -94,14 +100,21 @@ def frozen(home: Path) -> Iterator[tuple[Cluster, dict[str, Caller]]]:
 
 
 def tree(root: Path) -> dict[str, tuple[object, ...]]:
-    """Everything that both mounts must agree about."""
-    found = {}
+    """Return the attributes, xattr names and contents of everything below `root`."""
+    entries = {}
     for path in sorted(root.rglob("*")):
-        facts = path.lstat()
+        status = path.lstat()
         names = [] if path.is_symlink() else os.listxattr(path)
         content = path.read_bytes() if path.is_file() and not path.is_symlink() else b""
-        found[str(path.relative_to(root))] = (facts.st_mode, facts.st_nlink, facts.st_size, facts.st_mtime_ns, names, content)
-    return found
+        entries[str(path.relative_to(root))] = (
+            status.st_mode,
+            status.st_nlink,
+            status.st_size,
+            status.st_mtime_ns,
+            names,
+            content,
+        )
+    return entries
 
 
 def is_free(path: Path) -> bool:
@@ -115,10 +128,10 @@ def is_free(path: Path) -> bool:
     return True
 
 
-def test_sigkill_ends_every_call_and_its_late_result_is_seen_everywhere(frozen: tuple[Cluster, dict[str, Caller]]) -> None:
+def test_sigkill_interrupts_every_call_and_all_mounts_see_its_late_result(frozen: tuple[Cluster, dict[str, Caller]]) -> None:
     cluster, callers = frozen
     stuck = {name for name, caller in callers.items() if caller.process.poll() is None}
-    assert stuck >= set(stuck_calls.LEAVE) | {"open", "flock", "lock", EXITS}
+    assert stuck >= set(stuck_calls.NAMES_AFTER) | {"open", "flock", "lock", EXITS}
     for name in stuck:
         callers[name].process.kill()
     for name in stuck:
@@ -126,23 +139,23 @@ def test_sigkill_ends_every_call_and_its_late_result_is_seen_everywhere(frozen: 
 
     os.kill(cluster.server.pid, signal.SIGCONT)
     here, there = cluster.mountpoint, cluster.mount("other")
-    for name, left in stuck_calls.LEAVE.items():
+    for name, left in stuck_calls.NAMES_AFTER.items():
         wait_for(lambda name=name, left=left: set(os.listdir(there / name)) == left, f"the late {name}")  # type: ignore[misc]
     wait_for(lambda: tree(here) == tree(there), "both mounts to agree")
     for name in ("flock", "flock_at_once", "lock", "lock_at_once"):
         wait_for(lambda name=name: is_free(there / name / "file"), f"the end of the {name} of a killed process")  # type: ignore[misc]
 
 
-def test_a_kernel_that_keeps_everything_for_long_learns_of_a_late_result(home: Path) -> None:
-    """The server is slow, and not away: no reconnection makes the kernel ask again."""
-    calls = ("truncate", "chmod", "setxattr", *stuck_calls.LEAVE)
+def test_the_late_result_of_a_killed_call_invalidates_the_kernel_cache(home: Path) -> None:
+    """The server is only slow, so there is no reconnect that would invalidate the kernel's caches anyway."""
+    calls = ("truncate", "chmod", "setxattr", *stuck_calls.NAMES_AFTER)
     with Cluster(home) as cluster:
         cluster.start_mounted("--attr-cache", "1h", "--entry-cache", "1h")
         here, callers = cluster.mountpoint, {}
         for name in calls:
             stuck_calls.prepare(here / name)
             callers[name] = Caller(name, here / name)
-        tree(here)  # the kernel has it all
+        tree(here)  # fills the kernel's caches
         root = os.open(here, os.O_RDONLY)
         os.kill(cluster.server.pid, signal.SIGSTOP)
         try:
@@ -158,11 +171,11 @@ def test_a_kernel_that_keeps_everything_for_long_learns_of_a_late_result(home: P
             os.kill(cluster.server.pid, signal.SIGCONT)
         there = cluster.mount("other")
         assert "metadata service is lost" not in (home / "mnt.log").read_text()
-        wait_for(lambda: set(os.listdir(there / "unlink")) == stuck_calls.LEAVE["unlink"], "a late result")
+        wait_for(lambda: set(os.listdir(there / "unlink")) == stuck_calls.NAMES_AFTER["unlink"], "a late result")
         wait_for(lambda: tree(here) == tree(there), "both mounts to agree")
 
 
-#: Has written to a mapping, which the kernel keeps until it is told to hand it over, or the process ends.
+#: A program that dirties a mapped page. The kernel writes the page back only on request, or when the process exits.
 MAPPER = """
 import mmap, os, sys, time
 page = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 4096)
@@ -190,14 +203,15 @@ def test_sigkill_ends_a_program_that_has_written_to_a_mapping(home: Path) -> Non
         assert (cluster.mountpoint / "file").read_bytes()[:2] == b"\1\0"
 
 
-def test_df_answers_while_the_server_is_away(home: Path) -> None:
+def test_df_answers_while_the_server_is_down(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         before = os.statvfs(cluster.mountpoint)
         cluster.server.kill()
-        command = ["df", "--output=target,size", cluster.mountpoint]  # without it, df looks at every mount of the machine
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        assert str(cluster.mountpoint) in done.stdout
+        # Without a path, df would query every mount of the machine.
+        command = ["df", "--output=target,size", cluster.mountpoint]
+        df = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert str(cluster.mountpoint) in df.stdout
         assert os.statvfs(cluster.mountpoint) == before
         cluster.server.start()
 
@@ -219,7 +233,9 @@ def test_sigkill_ends_a_mount_whose_notifier_waits_for_the_page_of_a_blocked_wri
             try:
                 os.write(writer.stdin.fileno(), b"\n")
                 tasks = Path(f"/proc/{mount}/task")
-                wait_for(lambda: any("folio" in (one / "wchan").read_text() for one in tasks.iterdir()), "the notifier to wait")
+                wait_for(
+                    lambda: any("folio" in (task / "wchan").read_text() for task in tasks.iterdir()), "the notifier to wait"
+                )
                 os.kill(mount, signal.SIGKILL)
                 assert writer.wait(DEADLINE_S) == 1
                 # Unlike Path.glob, this does not fail if the process disappears meanwhile.

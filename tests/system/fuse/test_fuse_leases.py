@@ -1,4 +1,4 @@
-"""Directories that a mount holds exclusively: who sees that, and which mounts do without."""
+"""Exclusive directory leases on real mounts: how they are reported, and which mounts take none."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ def leasing(module_home: Path) -> Iterator[Cluster]:
     with Cluster(module_home) as cluster:
         cluster.start()
         cluster.server.stop()
-        cluster.server.start()  # now it knows at once that the volume has no limits
+        cluster.server.start()  # after a restart, the server knows at once that the volume has no limits
         cluster.mount("mnt")
         cluster.mount("other")
         yield cluster
 
 
 def info(path: Path, cluster: Cluster) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.keelfs("file", "info", path, "--json").stdout)
-    return found
+    file_info: dict[str, Any] = json.loads(cluster.keelfs("file", "info", path, "--json").stdout)
+    return file_info
 
 
-def test_info_on_another_mount_names_the_holder_and_recalls_nothing(leasing: Cluster) -> None:
+def test_file_info_on_another_mount_names_the_leaseholder_without_a_recall(leasing: Cluster) -> None:
     (leasing.mountpoint / "held").mkdir()
     (leasing.mountpoint / "held" / "f").write_bytes(b"contents")
     before = leasing.status()
     assert before["directories_leased"]
     for path in ("held", "held/f"):
-        found = info(leasing.home / "other" / path, leasing)
-        assert found["paths"] == [f"/{path}"]
-        assert str(leasing.mountpoint) in found["leased_to"]
-        assert found["leased_directory"] == "/held"
+        file_info = info(leasing.home / "other" / path, leasing)
+        assert file_info["paths"] == [f"/{path}"]
+        assert str(leasing.mountpoint) in file_info["leased_to"]
+        assert file_info["leased_directory"] == "/held"
     assert leasing.status()["leases_recalled"] == before["leases_recalled"]
     assert (leasing.home / "other" / "held" / "f").read_bytes() == b"contents"
     after = leasing.status()
@@ -61,7 +61,7 @@ def test_info_on_another_mount_names_the_holder_and_recalls_nothing(leasing: Clu
     assert info(leasing.mountpoint / "held", leasing)["leased_to"] is None
 
 
-def test_info_follows_symbolic_links_above_the_file(leasing: Cluster) -> None:
+def test_file_info_resolves_symlinks_in_parent_directories(leasing: Cluster) -> None:
     folder = leasing.mountpoint / "linked"
     (folder / "below").mkdir(parents=True)
     (folder / "f").touch()
@@ -82,14 +82,17 @@ def logged_runs(cluster: Cluster, after: int, last: int) -> list[list[str]]:
             for record in changelog_pb2.Records.FromString(raw).records:
                 items = () if record.errnos else raft_pb2.LogEntry.FromString(record.payload).items
                 requests = [meta_pb2.Request.FromString(item.client) for item in items]
-                runs += [[kind for kind, _ in footprint.steps(one.run)] for one in requests if one.HasField("run")]
+                runs += [[kind for kind, _ in footprint.steps(logged.run)] for logged in requests if logged.HasField("run")]
             if batch.last >= last:
                 break
     return runs
 
 
-def test_the_bursts_of_the_pairs_and_of_the_whole_system_are_sent_as_runs(leasing: Cluster) -> None:
-    """A busy machine may cut a burst anywhere, so it is repeated until each kind of change has shared a run with another."""
+def test_the_bursts_that_other_test_suites_use_are_sent_as_runs(leasing: Cluster) -> None:
+    """These are the bursts of the pair tests and of the whole-system test.
+
+    A busy machine may split a burst anywhere, so it is repeated until each kind of change has shared a run with another change.
+    """
     numbers, missing = itertools.count(), {"mkdir", "create_file", "symlink", "rename", "unlink", "rmdir"}
 
     def has_seen_all() -> bool:
@@ -106,19 +109,19 @@ def test_the_bursts_of_the_pairs_and_of_the_whole_system_are_sent_as_runs(leasin
 
 
 @pytest.mark.parametrize("option", ["sync", "dirsync"])
-def test_a_synchronous_mount_holds_nothing(leasing: Cluster, option: str) -> None:
+def test_a_synchronous_mount_takes_no_exclusive_lease(leasing: Cluster, option: str) -> None:
     mount = leasing.mount(option, "-o", option)
     try:
         (mount / f"made-by-{option}").mkdir()
         assert info(mount / f"made-by-{option}", leasing)["leased_to"] is None
         lines = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-        shown = next(line for line in lines if line[4] == str(mount))
-        assert option in shown[-1].split(",")
+        mount_line = next(line for line in lines if line[4] == str(mount))
+        assert option in mount_line[-1].split(",")
     finally:
         leasing.unmount(option)
 
 
-def test_what_was_written_to_a_synchronous_mount_survives_its_death(leasing: Cluster) -> None:
+def test_writes_to_a_synchronous_mount_survive_its_crash(leasing: Cluster) -> None:
     writer = os.open(leasing.mount("dies", "-o", "sync") / "written", os.O_CREAT | os.O_WRONLY)
     os.write(writer, b"contents")
     leasing.kill_mount("dies")
@@ -131,10 +134,10 @@ def test_umount_fails_if_the_mount_is_killed_before_it_has_stored_everything(hom
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as pool:
         cluster.start_mounted()
         (cluster.mountpoint / "d").mkdir()
-        cluster.server.tell(signal.SIGSTOP)
+        cluster.server.send_signal(signal.SIGSTOP)
         os.chmod(cluster.mountpoint / "d", 0o700)
         unmounting = pool.submit(cluster.keelfs, "umount", cluster.mountpoint, check=False)
         wait_for(lambda: f" {cluster.mountpoint} " not in Path("/proc/self/mountinfo").read_text(), "the unmount")
         cluster.kill_mount("mnt")
-        cluster.server.tell(signal.SIGCONT)
+        cluster.server.send_signal(signal.SIGCONT)
         assert unmounting.result().returncode == 3

@@ -1,5 +1,8 @@
-"""Locks through real mounts: the table of lock_cases.py on a local file system, on one mount and between two; counting and
-appending under locks on two mounts; signals, crashes, and programs that lock."""
+"""File locks on real mounts.
+
+The cases of lock_cases.py run on a local file system, on one mount and across two. Further tests cover counting and appending
+under locks on two mounts, signals, crashes, and programs that use locks.
+"""
 
 from __future__ import annotations
 
@@ -48,31 +51,31 @@ def stages(cluster: Cluster, second: Path, module_home: Path) -> Iterator[Stages
 
 @pytest.fixture
 def actors() -> Iterator[list[Actor]]:
-    made = [Actor() for _ in range(8)]
-    yield made
-    for actor in made:
+    processes = [Actor() for _ in range(8)]
+    yield processes
+    for actor in processes:
         actor.kill()
 
 
-def test_the_table_is_long_enough() -> None:
+def test_the_lock_table_has_at_least_150_distinct_cases() -> None:
     assert len(set(CASES)) == len(CASES) >= 150
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_case_is_as_on_a_local_file_system(stages: Stages, case: str) -> None:
+def test_locks_behave_as_on_a_local_file_system(stages: Stages, case: str) -> None:
     expected = stages.local.play(case)
     for name, stage in (("one mount", stages.one_mount), ("two mounts", stages.two_mounts)):
-        given = stage.play(case, expected)
+        actual = stage.play(case, expected)
         different = [
             f"{step.strip()}: {name} gives {ours}, the local file system {theirs}"
-            for step, ours, theirs in zip(case.split(";"), given, expected, strict=True)
+            for step, ours, theirs in zip(case.split(";"), actual, expected, strict=True)
             if ours != theirs
         ]
         assert not different, "\n".join(different)
 
 
-#: A lock, and who asks for it. The kernel does not wait for the end of an open file description, so other mounts may still meet
-#: its locks for a moment.
+#: The locks to hold, and the conflicting requests. close(2) does not wait for the release of an open file description, so other
+#: mounts may still see its locks for a moment.
 HOLDS: Final = {"record": ("set", "f", "r", 0, 10), "ofd": ("set", "f", "r", 0, 10, "o"), "flock": ("flock", "f", "x")}
 ASKS: Final = {
     "getlk": ("get", "g", "w", 0, 10),
@@ -106,8 +109,10 @@ def test_a_lock_is_free_as_soon_as_close_has_returned(
         other.do("close", "g")
 
 
-def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Path, second: Path, actors: list[Actor]) -> None:
-    """Any close of a file gives up its owner's record locks, also one of a descriptor that is older than the first lock."""
+def test_closing_a_descriptor_opened_before_the_first_lock_releases_record_locks(
+    cluster: Cluster, here: Path, second: Path, actors: list[Actor]
+) -> None:
+    """Closing any descriptor of a file releases all record locks that the process has on it."""
     fresh = cluster.mount("fresh") / here.name / "f"
     (here / "f").write_bytes(bytes(SIZE))
     holder, other = actors[:2]
@@ -120,45 +125,49 @@ def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Pa
     assert other.do("set", "g", "w", 0, 10) == "ok"
 
 
-# --- many at once
+# --- concurrent processes
 
 
 @pytest.mark.parametrize("how", ["w", "ow", "flock"])
-def test_eight_processes_on_two_mounts_lose_no_count(here: Path, second: Path, actors: list[Actor], how: str) -> None:
+def test_locked_increments_by_eight_processes_on_two_mounts_are_not_lost(
+    here: Path, second: Path, actors: list[Actor], how: str
+) -> None:
     rounds = 20
     (here / "count").write_bytes(b"%020d" % 0)
-    ways = [here / "count", second / here.name / "count"]
+    paths = [here / "count", second / here.name / "count"]
     for number, actor in enumerate(actors):
-        assert actor.do("open", "f", str(ways[number % 2]), os.O_RDWR) == "ok"
+        assert actor.do("open", "f", str(paths[number % 2]), os.O_RDWR) == "ok"
     for actor in actors:
         actor.tell("count", "f", rounds, how)
     assert [actor.answer(120) for actor in actors] == ["ok"] * 8
-    assert [int(way.read_bytes()) for way in ways] == [8 * rounds] * 2
+    assert [int(path.read_bytes()) for path in paths] == [8 * rounds] * 2
 
 
-def test_eight_processes_on_two_mounts_lose_no_line(here: Path, second: Path, actors: list[Actor]) -> None:
-    """Each appends; no mount may write over what the other has added meanwhile."""
+def test_locked_appends_by_eight_processes_on_two_mounts_are_not_lost(here: Path, second: Path, actors: list[Actor]) -> None:
+    """Neither mount may overwrite what the other has appended in the meantime."""
     (here / "lines").write_bytes(b"")
-    ways = [here / "lines", second / here.name / "lines"]
+    paths = [here / "lines", second / here.name / "lines"]
     for number, actor in enumerate(actors):
-        assert actor.do("open", "f", str(ways[number % 2]), os.O_RDWR | os.O_APPEND) == "ok"
+        assert actor.do("open", "f", str(paths[number % 2]), os.O_RDWR | os.O_APPEND) == "ok"
     for number, actor in enumerate(actors):
         actor.tell("append", "f", 40, f"actor-{number}")
     assert [actor.answer(120) for actor in actors] == ["ok"] * 8
     expected = sorted(f"actor-{actor} {number} {'x' * (number % 90)}" for actor in range(8) for number in range(40))
-    for way in ways:
-        assert sorted(way.read_text().splitlines()) == expected
+    for path in paths:
+        assert sorted(path.read_text().splitlines()) == expected
 
 
 # --- signals and crashes
 
 
 @pytest.mark.parametrize("number", [signal.SIGALRM, signal.SIGTERM, signal.SIGUSR1])
-def test_a_signal_ends_a_wait_and_leaves_no_lock(here: Path, second: Path, actors: list[Actor], number: signal.Signals) -> None:
+def test_a_signal_interrupts_a_lock_wait_and_leaves_no_lock(
+    here: Path, second: Path, actors: list[Actor], number: signal.Signals
+) -> None:
     (here / "f").write_bytes(b"")
     holder, waiter, third, *_ = actors
-    for actor, way in ((holder, here), (waiter, second / here.name), (third, here)):
-        assert actor.do("open", "f", str(way / "f"), os.O_RDWR) == "ok"
+    for actor, folder in ((holder, here), (waiter, second / here.name), (third, here)):
+        assert actor.do("open", "f", str(folder / "f"), os.O_RDWR) == "ok"
     assert holder.do("set", "f", "w", 0, 0) == "ok"
     assert waiter.start_waiting("set", "f", "w", 0, 0, "w") == "waits"
     os.kill(waiter.pid, number)
@@ -167,11 +176,11 @@ def test_a_signal_ends_a_wait_and_leaves_no_lock(here: Path, second: Path, actor
     assert third.do("get", "f", "w", 0, 0) == ["free"]
 
 
-def test_a_wait_that_a_killed_process_left_gets_nothing(here: Path, second: Path, actors: list[Actor]) -> None:
+def test_a_waiter_that_was_killed_is_not_granted_the_lock(here: Path, second: Path, actors: list[Actor]) -> None:
     (here / "f").write_bytes(b"")
     holder, waiter, third, *_ = actors
-    for actor, way in ((holder, here), (waiter, second / here.name), (third, here)):
-        assert actor.do("open", "f", str(way / "f"), os.O_RDWR) == "ok"
+    for actor, folder in ((holder, here), (waiter, second / here.name), (third, here)):
+        assert actor.do("open", "f", str(folder / "f"), os.O_RDWR) == "ok"
     assert holder.do("flock", "f", "x") == "ok"
     assert waiter.start_waiting("flock", "f", "x", True) == "waits"
     waiter.kill()
@@ -179,7 +188,7 @@ def test_a_wait_that_a_killed_process_left_gets_nothing(here: Path, second: Path
     assert third.do("flock", "f", "x") == "ok"
 
 
-def test_the_locks_of_a_mount_that_was_killed_are_free_after_its_time_to_live(
+def test_the_locks_of_a_killed_mount_are_released_when_its_session_expires(
     cluster: Cluster, here: Path, actors: list[Actor]
 ) -> None:
     (here / "f").write_bytes(b"")
@@ -196,7 +205,7 @@ def test_the_locks_of_a_mount_that_was_killed_are_free_after_its_time_to_live(
     assert time.monotonic() - began > 5, "the session's time to live is 10 s here"
 
 
-def test_a_mount_that_was_away_for_too_long_has_lost_its_locks_and_writes_nothing_under_them(
+def test_a_mount_with_an_expired_session_loses_its_locks_and_its_writes_are_fenced(
     cluster: Cluster, here: Path, actors: list[Actor]
 ) -> None:
     (here / "f").write_bytes(b"before")
@@ -229,7 +238,7 @@ def test_a_mount_that_was_away_for_too_long_has_lost_its_locks_and_writes_nothin
 # --- programs
 
 
-def test_flock_1_excludes_another_mount(here: Path, second: Path) -> None:
+def test_the_flock_command_excludes_another_mount(here: Path, second: Path) -> None:
     script = f"exec 9>{here}/lock; flock 9; flock -n {second / here.name}/lock true && exit 1; flock -u 9; "
     subprocess.run(["bash", "-ec", script + f"flock -n {second / here.name}/lock true"], check=True, timeout=60)
 
@@ -246,17 +255,17 @@ for number in range(25):
 """
 
 
-def test_sqlite_with_four_processes_on_two_mounts(here: Path, second: Path) -> None:
+def test_four_sqlite_writers_on_two_mounts_lose_no_transaction(here: Path, second: Path) -> None:
     import sqlite3
 
-    ways = [here / "db", second / here.name / "db"]
-    db = sqlite3.connect(ways[0])
+    paths = [here / "db", second / here.name / "db"]
+    db = sqlite3.connect(paths[0])
     db.executescript("CREATE TABLE counter (n); INSERT INTO counter VALUES (0); CREATE TABLE rows (who, n)")
     db.close()
-    writers = [subprocess.Popen([sys.executable, "-c", INSERTS, str(ways[n % 2]), str(n)]) for n in range(4)]
+    writers = [subprocess.Popen([sys.executable, "-c", INSERTS, str(paths[n % 2]), str(n)]) for n in range(4)]
     assert [writer.wait(200) for writer in writers] == [0] * 4
-    for way in ways:
-        db = sqlite3.connect(way)
+    for path in paths:
+        db = sqlite3.connect(path)
         assert db.execute("SELECT n FROM counter").fetchone() == (100,)
         assert db.execute("SELECT count(*) FROM rows").fetchone() == (100,)
         assert db.execute("PRAGMA integrity_check").fetchone() == ("ok",)

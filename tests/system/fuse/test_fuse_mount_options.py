@@ -24,7 +24,7 @@ PAST_NS = 10**18
 
 @pytest.fixture
 def mounted(cluster: Cluster) -> Iterator[Callable[..., Path]]:
-    """Mounts with options, unmounted at the end."""
+    """A function that starts a mount with the given options. All such mounts are unmounted after the test."""
     names: list[str] = []
 
     def mount(*options: str) -> Path:
@@ -42,7 +42,7 @@ def elsewhere(mount: Path, path: Path, cluster: Cluster) -> Path:
 
 
 def refusal(action: Callable[[], object]) -> int:
-    with pytest.raises(OSError) as refused:  # noqa: PT011  # the number is what is asked
+    with pytest.raises(OSError) as refused:  # noqa: PT011  # the caller checks the errno
         action()
     return refused.value.errno or 0
 
@@ -50,7 +50,7 @@ def refusal(action: Callable[[], object]) -> int:
 # --- ro, nosuid, nodev, noexec
 
 
-def test_read_only(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_a_read_only_mount_refuses_every_change_with_erofs(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
     file = here / "f"
     file.write_bytes(b"contents")
     os.setxattr(file, "user.a", b"1")
@@ -94,7 +94,7 @@ def run_id(program: Path) -> str:
     return subprocess.run([program, "-u"], check=True, capture_output=True, text=True, user=1000, group=1000).stdout.strip()
 
 
-def test_set_uid_programs(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_set_uid_bits_take_effect_only_with_the_suid_option(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
     here.chmod(0o755)
     program = copy_of_id(here)
     assert run_id(program) == "1000"  # nosuid is the default
@@ -102,7 +102,7 @@ def test_set_uid_programs(cluster: Cluster, here: Path, mounted: Callable[..., P
     assert run_id(elsewhere(mounted("-o", "suid,nosuid"), program, cluster)) == "1000"
 
 
-def test_devices(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_device_nodes_work_only_with_the_dev_option(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
     device = here / "null"
     os.mknod(device, stat.S_IFCHR | 0o666, os.makedev(1, 3))
     assert refusal(lambda: device.write_bytes(b"x")) == errno.EACCES  # nodev is the default
@@ -111,7 +111,7 @@ def test_devices(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> 
     assert with_devices.read_bytes() == b""
 
 
-def test_programs(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_the_noexec_option_prevents_running_programs(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
     here.chmod(0o755)
     program = copy_of_id(here)
     there = elsewhere(mounted("-o", "noexec"), program, cluster)
@@ -123,7 +123,7 @@ def test_programs(cluster: Cluster, here: Path, mounted: Callable[..., Path]) ->
 # --- access times
 
 
-def aged(path: Path, atime_ns: int, mtime_ns: int) -> Path:
+def set_times(path: Path, atime_ns: int, mtime_ns: int) -> Path:
     os.utime(path, ns=(atime_ns, mtime_ns))
     return path
 
@@ -134,12 +134,12 @@ def read_once(path: Path) -> None:
     os.close(fd)
 
 
-def moved(path: Path, since_ns: int) -> bool:
+def atime_advanced(path: Path, since_ns: int) -> bool:
     return path.stat().st_atime_ns > since_ns
 
 
-def test_relatime_counts_as_a_local_file_system(cluster: Cluster, here: Path) -> None:
-    """Whether a read moves the access time, for each relation of the three; beside ext4, which is mounted with relatime."""
+def test_relatime_behaves_as_on_a_local_file_system(cluster: Cluster, here: Path) -> None:
+    """For each order of atime, mtime and ctime, a read must update atime exactly if it does on ext4 with relatime."""
     now = time.time_ns()
     cases = {
         "never-read": (PAST_NS, PAST_NS + 1),
@@ -154,17 +154,19 @@ def test_relatime_counts_as_a_local_file_system(cluster: Cluster, here: Path) ->
         for folder in (local, here):
             file = folder / name
             file.write_bytes(b"contents")
-            aged(file, atime, mtime)
+            set_times(file, atime, mtime)
             read_once(file)
             answers.append(file.stat().st_atime_ns != atime)
         assert answers[0] == answers[1], name
 
 
-def test_relatime_counts_once(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_relatime_updates_atime_only_on_the_first_read_after_a_change(
+    cluster: Cluster, here: Path, mounted: Callable[..., Path]
+) -> None:
     other = mounted()
     file = here / "f"
     file.write_bytes(b"contents")
-    fresh = elsewhere(other, file, cluster)  # nothing of it is in that mount's memory
+    fresh = elsewhere(other, file, cluster)  # that mount has cached nothing about the file
     read_once(fresh)
     first = fresh.stat().st_atime_ns
     assert first > fresh.stat().st_ctime_ns
@@ -176,8 +178,8 @@ def test_relatime_counts_once(cluster: Cluster, here: Path, mounted: Callable[..
     assert fresh.stat().st_atime_ns > fresh.stat().st_mtime_ns
 
 
-def test_reads_of_what_the_kernel_keeps_are_seen_at_once(here: Path, mounted: Callable[..., Path], cluster: Cluster) -> None:
-    """It answers them from its own memory, and may keep the access time there for a minute."""
+def test_reads_from_the_page_cache_update_atime_immediately(here: Path, mounted: Callable[..., Path], cluster: Cluster) -> None:
+    """The kernel serves these reads without the mount, and may cache the old access time for a minute."""
     there = elsewhere(mounted("--attr-cache", "60s", "--entry-cache", "60s"), here, cluster)
     file, copy = there / "f", there / "copy"
     with file.open("wb", buffering=0) as writer:
@@ -185,7 +187,7 @@ def test_reads_of_what_the_kernel_keeps_are_seen_at_once(here: Path, mounted: Ca
             writer.write(b"contents")
             before = file.stat().st_atime_ns
             read(file)
-            assert moved(file, before)
+            assert atime_advanced(file, before)
 
 
 def copy_range(source: Path, target: Path) -> None:
@@ -193,10 +195,12 @@ def copy_range(source: Path, target: Path) -> None:
         assert os.copy_file_range(reader.fileno(), writer.fileno(), 100)
 
 
-def test_an_open_that_reads_nothing_does_not_count(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_an_open_without_a_read_or_with_o_noatime_does_not_update_atime(
+    cluster: Cluster, here: Path, mounted: Callable[..., Path]
+) -> None:
     file = here / "f"
     file.write_bytes(b"contents")
-    aged(file, PAST_NS, PAST_NS + 1)
+    set_times(file, PAST_NS, PAST_NS + 1)
     fresh = elsewhere(mounted(), file, cluster)
     os.close(os.open(fresh, os.O_RDONLY))
     assert fresh.stat().st_atime_ns == PAST_NS
@@ -206,11 +210,13 @@ def test_an_open_that_reads_nothing_does_not_count(cluster: Cluster, here: Path,
     assert fresh.stat().st_atime_ns == PAST_NS
 
 
-def test_the_server_hears_of_reads_behind(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
-    """Another mount that asks anew sees the time, though nothing was invalidated; and the last batch goes with the unmount."""
+def test_access_times_reach_the_server_by_the_time_of_the_unmount(
+    cluster: Cluster, here: Path, mounted: Callable[..., Path]
+) -> None:
+    """The unmount sends the last batch of access times. A new mount then sees the time, although nothing was invalidated."""
     file = here / "f"
     file.write_bytes(b"contents")
-    aged(file, PAST_NS, PAST_NS + 1)
+    set_times(file, PAST_NS, PAST_NS + 1)
     cluster.mount("reader")
     try:
         read_once(elsewhere(cluster.home / "reader", file, cluster))
@@ -219,22 +225,22 @@ def test_the_server_hears_of_reads_behind(cluster: Cluster, here: Path, mounted:
     assert elsewhere(mounted(), file, cluster).stat().st_atime_ns > PAST_NS
 
 
-def test_listing_a_directory_counts(here: Path) -> None:
+def test_listing_a_directory_updates_its_atime_once(here: Path) -> None:
     folder = here / "d"
     folder.mkdir()
     (folder / "x").touch()
     before = folder.stat().st_atime_ns
     os.listdir(folder)
-    wait_for(lambda: moved(folder, before), "the directory's access time")
-    once = folder.stat().st_atime_ns
+    wait_for(lambda: atime_advanced(folder, before), "the directory's access time")
+    first_atime_ns = folder.stat().st_atime_ns
     os.listdir(folder)
-    assert folder.stat().st_atime_ns == once
+    assert folder.stat().st_atime_ns == first_atime_ns
 
 
-def test_noatime_and_strictatime(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_noatime_never_and_strictatime_always_updates_atime(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
     file = here / "f"
     file.write_bytes(b"contents")
-    aged(file, PAST_NS, PAST_NS + 1)
+    set_times(file, PAST_NS, PAST_NS + 1)
     never = elsewhere(mounted("-o", "noatime"), file, cluster)
     always = elsewhere(mounted("-o", "strictatime"), file, cluster)
     read_once(never)
@@ -244,7 +250,7 @@ def test_noatime_and_strictatime(cluster: Cluster, here: Path, mounted: Callable
     first = always.stat().st_atime_ns
     assert first > PAST_NS
     read_once(always)
-    wait_for(lambda: moved(always, first), "the second read to count")
+    wait_for(lambda: atime_advanced(always, first), "the second read to count")
     lines = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     options = {words[4]: words[5] for words in lines}
     roots = [str(cluster.home / name) for name in ("mnt", "m0", "m1")]
@@ -255,12 +261,12 @@ def test_noatime_and_strictatime(cluster: Cluster, here: Path, mounted: Callable
 # --- squash
 
 
-def opened(path: Path, flags: int) -> None:
+def open_and_close(path: Path, flags: int) -> None:
     os.close(os.open(path, flags))
 
 
-def scene(folder: Path, anon: int) -> None:
-    """Things of root, of user 1000 and of `anon`, open to more and to fewer."""
+def populate(folder: Path, anon: int) -> None:
+    """Create files and directories with various modes that belong to root, to user 1000 and to `anon`."""
     folder.chmod(0o777)
     for name, owner, mode in (
         ("roots", 0, 0o600),
@@ -290,16 +296,16 @@ def scene(folder: Path, anon: int) -> None:
     os.setxattr(folder / "roots", "user.there", b"1")
 
 
-SQUASHED: dict[str, Callable[[Path], object]] = {
-    "read-roots": lambda d: opened(d / "roots", os.O_RDONLY),
-    "read-roots-shown": lambda d: opened(d / "roots-shown", os.O_RDONLY),
-    "write-roots-shown": lambda d: opened(d / "roots-shown", os.O_WRONLY),
-    "read-users": lambda d: opened(d / "users", os.O_RDONLY),
-    "write-shared": lambda d: opened(d / "users-shared", os.O_RDWR | os.O_APPEND),
+SQUASH_CALLS: dict[str, Callable[[Path], object]] = {
+    "read-roots": lambda d: open_and_close(d / "roots", os.O_RDONLY),
+    "read-roots-shown": lambda d: open_and_close(d / "roots-shown", os.O_RDONLY),
+    "write-roots-shown": lambda d: open_and_close(d / "roots-shown", os.O_WRONLY),
+    "read-users": lambda d: open_and_close(d / "users", os.O_RDONLY),
+    "write-shared": lambda d: open_and_close(d / "users-shared", os.O_RDWR | os.O_APPEND),
     "cut-shared": lambda d: os.truncate(d / "users-shared", 3),
     "cut-roots-shown": lambda d: os.truncate(d / "roots-shown", 3),
-    "cut-open-roots-shown": lambda d: opened(d / "roots-shown", os.O_WRONLY | os.O_TRUNC),
-    "read-anons": lambda d: opened(d / "anons", os.O_RDWR),
+    "cut-open-roots-shown": lambda d: open_and_close(d / "roots-shown", os.O_WRONLY | os.O_TRUNC),
+    "read-anons": lambda d: open_and_close(d / "anons", os.O_RDWR),
     "exec-anons": lambda d: subprocess.run([d / "anons-program"], check=True),
     "exec-roots": lambda d: subprocess.run([d / "roots-shown"], check=False),
     "chmod-roots": lambda d: (d / "roots").chmod(0o666),
@@ -309,8 +315,8 @@ SQUASHED: dict[str, Callable[[Path], object]] = {
     "utime-anons": lambda d: os.utime(d / "anons", ns=(5, 5)),
     "utime-roots": lambda d: os.utime(d / "roots", ns=(5, 5)),
     "touch-shared": lambda d: os.utime(d / "users-shared"),
-    "create": lambda d: opened(d / "new", os.O_WRONLY | os.O_CREAT | os.O_EXCL),
-    "create-in-roots": lambda d: opened(d / "roots-dir" / "new", os.O_WRONLY | os.O_CREAT),
+    "create": lambda d: open_and_close(d / "new", os.O_WRONLY | os.O_CREAT | os.O_EXCL),
+    "create-in-roots": lambda d: open_and_close(d / "roots-dir" / "new", os.O_WRONLY | os.O_CREAT),
     "mkdir-in-anons": lambda d: (d / "anons-dir" / "new").mkdir(),
     "unlink-in-roots": lambda d: (d / "roots-dir" / "inside").unlink(),
     "rename-out-of-roots": lambda d: (d / "roots-dir" / "inside").rename(d / "out"),
@@ -330,29 +336,29 @@ SQUASHED: dict[str, Callable[[Path], object]] = {
     "link-anons": lambda d: os.link(d / "anons", d / "linked"),
     "symlink": lambda d: (d / "symbolic").symlink_to("anons"),
 }
-#: What a kernel refuses to who is not root in name, before a file system is asked.
-ROOTS_ALONE = {"mknod-device"}
+#: The kernel refuses these calls to anyone but root before it asks the file system.
+ROOT_ONLY_CALLS = {"mknod-device"}
 
 
-@pytest.mark.parametrize("call", SQUASHED)
+@pytest.mark.parametrize("call", SQUASH_CALLS)
 @pytest.mark.parametrize("who", ["root", "all"])
 @pytest.mark.rotating(2)
-def test_a_squashed_caller_may_do_what_anon_may_on_a_local_file_system(
+def test_a_squashed_caller_has_the_permissions_of_the_anonymous_user(
     cluster: Cluster, here: Path, squashed: Callable[[str], Path], who: str, call: str
 ) -> None:
-    """Root, and under `all` user 1000 as well, on the mount; uid 4321 without groups on ext4."""
+    """Root on the mount must get the same result as uid 4321 without groups on ext4. With `all`, so must user 1000."""
     anon = 4321
     local = cluster.home / f"local-{who}-{call}"
     local.mkdir()
-    act = SQUASHED[call]
-    scene(local, anon)
+    act = SQUASH_CALLS[call]
+    populate(local, anon)
     expected = refusal_to(User(anon, anon), lambda: act(local))
     for uid in (0, 1000) if who == "all" else (0,):
-        if uid and call in ROOTS_ALONE:
+        if uid and call in ROOT_ONLY_CALLS:
             continue
         folder = here / str(uid)
         folder.mkdir()
-        scene(folder, anon)
+        populate(folder, anon)
         there = elsewhere(squashed(who), folder, cluster)
         wait_for(lambda path=there: (path / "symbolic").parent.exists(), "the scene")
         assert refusal_to(User(uid, uid), lambda path=there: act(path)) == expected, f"uid {uid}"
@@ -360,45 +366,47 @@ def test_a_squashed_caller_may_do_what_anon_may_on_a_local_file_system(
 
 @pytest.fixture(scope="module")
 def squashed(cluster: Cluster) -> Iterator[Callable[[str], Path]]:
-    made: dict[str, Path] = {}
+    mounts: dict[str, Path] = {}
 
-    def mount(who: str) -> Path:
-        if who not in made:
-            options = ("--squash", who, "--anon-uid", "4321", "--anon-gid", "4321")
-            made[who] = cluster.mount(f"squash-{who}", *options)
-        return made[who]
+    def mount(squash: str) -> Path:
+        if squash not in mounts:
+            options = ("--squash", squash, "--anon-uid", "4321", "--anon-gid", "4321")
+            mounts[squash] = cluster.mount(f"squash-{squash}", *options)
+        return mounts[squash]
 
     yield mount
-    for who in made:
-        cluster.unmount(f"squash-{who}")
+    for squash in mounts:
+        cluster.unmount(f"squash-{squash}")
 
 
-def test_the_owner_of_a_new_file(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
+def test_new_files_of_a_squashed_caller_belong_to_the_anonymous_user(
+    cluster: Cluster, here: Path, squashed: Callable[[str], Path]
+) -> None:
     here.chmod(0o777)
-    for who, owners in (("root", {0: 4321, 1000: 1000}), ("all", {0: 4321, 1000: 4321})):
+    for squash, owners in (("root", {0: 4321, 1000: 1000}), ("all", {0: 4321, 1000: 4321})):
         for uid, owner in owners.items():
-            name = f"{who}-{uid}"
-            there = elsewhere(squashed(who), here / name, cluster)
+            name = f"{squash}-{uid}"
+            there = elsewhere(squashed(squash), here / name, cluster)
             assert refusal_to(User(uid, uid), lambda path=there: path.write_bytes(b"x")) == 0
-            made = (here / name).stat()
-            assert (made.st_uid, made.st_gid) == (owner, owner), name
+            status = (here / name).stat()
+            assert (status.st_uid, status.st_gid) == (owner, owner), name
 
 
-def test_others_than_root_are_themselves(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
-    scene(here, 4321)
+def test_root_squash_does_not_affect_other_users(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
+    populate(here, 4321)
     there = elsewhere(squashed("root"), here, cluster)
-    assert refusal_to(User(1000, 1000), lambda: opened(there / "users", os.O_RDWR)) == 0
-    assert refusal_to(User(1000, 1000), lambda: opened(there / "roots", os.O_RDONLY)) == errno.EACCES
+    assert refusal_to(User(1000, 1000), lambda: open_and_close(there / "users", os.O_RDWR)) == 0
+    assert refusal_to(User(1000, 1000), lambda: open_and_close(there / "roots", os.O_RDONLY)) == errno.EACCES
     assert refusal_to(User(1000, 1000), lambda: (there / "roots-secret" / "inside").stat()) == errno.EACCES
 
 
-def test_roots_writes_take_set_id_away(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
-    """The kernel sees root write, which keeps them; to the volume it was anon."""
+def test_a_write_by_squashed_root_clears_set_id_bits(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
+    """The kernel sees a write by root, which would keep the bits. For the volume, the writer is the anonymous user."""
     here.chmod(0o777)
     for name, act in (
         ("write", lambda path: path.open("r+b").close() or write_some(path)),
         ("cut", lambda path: os.truncate(path, 1)),
-        ("cut-open", lambda path: opened(path, os.O_WRONLY | os.O_TRUNC)),
+        ("cut-open", lambda path: open_and_close(path, os.O_WRONLY | os.O_TRUNC)),
     ):
         file = here / name
         file.write_bytes(b"contents")
@@ -416,7 +424,9 @@ def write_some(path: Path) -> None:
     os.close(fd)
 
 
-def test_a_descriptor_goes_on_to_allow(cluster: Cluster, here: Path, squashed: Callable[[str], Path]) -> None:
+def test_a_squashed_callers_descriptor_stays_writable_after_a_permission_change(
+    cluster: Cluster, here: Path, squashed: Callable[[str], Path]
+) -> None:
     file = here / "f"
     file.write_bytes(b"contents")
     os.chown(file, 4321, 4321)

@@ -1,4 +1,4 @@
-"""overlayfs with its upper directory on KeelFS, as containers keep their layers, beside one on a local file system."""
+"""overlayfs with its upper directory on KeelFS, as for container layers, compared with one on a local file system."""
 
 from __future__ import annotations
 
@@ -22,32 +22,39 @@ setfattr -n user.mine -v 2 d/f8; touch -d @0 d/f9; mkfifo pipe
 
 
 @contextlib.contextmanager
-def overlay(lower: Path, upper: Path, at: Path, options: str) -> Iterator[None]:
-    for path in (at, upper / "up", upper / "work"):
+def overlay(lower: Path, upper: Path, merged: Path, options: str) -> Iterator[None]:
+    for path in (merged, upper / "up", upper / "work"):
         path.mkdir(parents=True, exist_ok=True)
     layers = f"lowerdir={lower},upperdir={upper}/up,workdir={upper}/work{options}"
-    subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, at], check=True)
+    subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, merged], check=True)
     try:
         yield
     finally:
-        subprocess.run(["umount", at], check=True)
+        subprocess.run(["umount", merged], check=True)
 
 
 def contents(top: Path) -> dict[str, tuple[object, ...]]:
-    found: dict[str, tuple[object, ...]] = {}
+    entries: dict[str, tuple[object, ...]] = {}
     for folder, folders, files in os.walk(top):
         for name in [*folders, *files]:
             path = Path(folder, name)
-            kept = path.lstat()
-            data = path.read_bytes() if stat.S_ISREG(kept.st_mode) else b""
-            named = tuple(sorted(os.listxattr(path)))
-            found[str(path.relative_to(top))] = (kept.st_mode, kept.st_uid, kept.st_gid, kept.st_rdev, named, data)
-    return found
+            status = path.lstat()
+            data = path.read_bytes() if stat.S_ISREG(status.st_mode) else b""
+            xattr_names = tuple(sorted(os.listxattr(path)))
+            entries[str(path.relative_to(top))] = (
+                status.st_mode,
+                status.st_uid,
+                status.st_gid,
+                status.st_rdev,
+                xattr_names,
+                data,
+            )
+    return entries
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", ["", ",redirect_dir=on,metacopy=on,index=on", ",userxattr"], ids=["plain", "all", "user"])
-def test_overlayfs_keeps_its_changes_here(cluster: Cluster, here: Path, options: str) -> None:
+def test_an_overlayfs_upper_directory_behaves_as_on_a_local_file_system(cluster: Cluster, here: Path, options: str) -> None:
     lower = cluster.home / f"lower{options}".replace(",", "-").replace("=", "-")
     for folder in ("d", "e/sub"):
         (lower / folder).mkdir(parents=True)
@@ -55,14 +62,14 @@ def test_overlayfs_keeps_its_changes_here(cluster: Cluster, here: Path, options:
             (lower / folder / f"f{number}").write_text(f"{number}\n")
     (lower / "gone").touch()
     (lower / "big").write_bytes(os.urandom(3 << 20))
-    seen = []
+    outcomes = []
     for upper in (lower.with_name(f"{lower.name}-upper"), here):
-        at = lower.with_name(f"{lower.name}-merged")
-        with overlay(lower, upper, at, options):
-            subprocess.run(["sh", "-c", WORK], cwd=at, check=True)
-            before = contents(at)
-        with overlay(lower, upper, at, options):
-            assert contents(at) == before
-        seen.append((before, contents(upper / "up")))
-    assert seen[1] == seen[0]
-    assert seen[1][1]["gone"][0] == stat.S_IFCHR
+        merged = lower.with_name(f"{lower.name}-merged")
+        with overlay(lower, upper, merged, options):
+            subprocess.run(["sh", "-c", WORK], cwd=merged, check=True)
+            before = contents(merged)
+        with overlay(lower, upper, merged, options):
+            assert contents(merged) == before
+        outcomes.append((before, contents(upper / "up")))
+    assert outcomes[1] == outcomes[0]
+    assert outcomes[1][1]["gone"][0] == stat.S_IFCHR

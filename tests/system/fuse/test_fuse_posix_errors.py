@@ -1,6 +1,8 @@
-"""Which errno a system call gives: every call with every shape of path, as root, owner, group member and stranger, on the
-mount and on a local file system, with what it did to the tree. POSIX names the errors of a call and leaves their order open;
-programs know the order of Linux, so the local file system is the standard. What POSIX demands is written down beside it.
+"""The errnos of system calls, and their effects on the tree, compared between a mount and a local file system.
+
+Every call is made with every shape of path, as root, the owner, a group member and another user. POSIX lists a call's errors
+but leaves their precedence open. Programs rely on that of Linux, so the local file system is the reference. Where POSIX
+requires one errno, the tables state it too.
 """
 
 from __future__ import annotations
@@ -38,13 +40,13 @@ ACTORS = (ROOT, OWNER, MEMBER, OTHER)
 NAME = "n" * 255
 
 
-def opened(path: str, flags: int) -> str:
-    """Opened and closed again; which flags the descriptor has is the kernel's matter."""
+def open_and_close(path: str, flags: int) -> str:
+    """Open and close a path. The descriptor's flags are not checked, because the kernel manages them."""
     os.close(os.open(path, flags | os.O_NONBLOCK, 0o640))
     return "opened"
 
 
-def descriptor(path: str, flags: int, call: Callable[[int], object]) -> object:
+def with_descriptor(path: str, flags: int, call: Callable[[int], object]) -> object:
     fd = os.open(path, flags | os.O_NONBLOCK)
     try:
         return call(fd)
@@ -54,15 +56,15 @@ def descriptor(path: str, flags: int, call: Callable[[int], object]) -> object:
 
 NOW = (1_700_000_000_000_000_001, 1_700_000_000_000_000_002)
 
-#: Calls that need what they name.
+#: Calls whose path must exist.
 EXISTING: dict[str, Callable[[str], object]] = {
-    "open for reading": lambda p: opened(p, os.O_RDONLY),
-    "open for writing": lambda p: opened(p, os.O_WRONLY),
-    "open and truncate": lambda p: opened(p, os.O_RDWR | os.O_TRUNC),
-    "open to append": lambda p: opened(p, os.O_WRONLY | os.O_APPEND),
-    "open a directory": lambda p: opened(p, os.O_RDONLY | os.O_DIRECTORY),
-    "open without following": lambda p: opened(p, os.O_RDONLY | os.O_NOFOLLOW),
-    "open as a place": lambda p: opened(p, os.O_PATH),
+    "open for reading": lambda p: open_and_close(p, os.O_RDONLY),
+    "open for writing": lambda p: open_and_close(p, os.O_WRONLY),
+    "open and truncate": lambda p: open_and_close(p, os.O_RDWR | os.O_TRUNC),
+    "open to append": lambda p: open_and_close(p, os.O_WRONLY | os.O_APPEND),
+    "open a directory": lambda p: open_and_close(p, os.O_RDONLY | os.O_DIRECTORY),
+    "open without following": lambda p: open_and_close(p, os.O_RDONLY | os.O_NOFOLLOW),
+    "open as a place": lambda p: open_and_close(p, os.O_PATH),
     "list": lambda p: sorted(os.listdir(p)),
     "chdir": os.chdir,
     "stat": lambda p: stat.filemode(os.stat(p).st_mode),
@@ -79,12 +81,14 @@ EXISTING: dict[str, Callable[[str], object]] = {
     "lchown to another group": lambda p: os.lchown(p, -1, OTHER.gid),
     "truncate": lambda p: os.truncate(p, 2),
     "truncate to more": lambda p: os.truncate(p, 5000),
-    "ftruncate": lambda p: descriptor(p, os.O_WRONLY, lambda fd: os.ftruncate(fd, 1)),
-    "ftruncate a descriptor for reading": lambda p: descriptor(p, os.O_RDONLY, lambda fd: os.ftruncate(fd, 1)),
-    "write": lambda p: descriptor(p, os.O_WRONLY, lambda fd: os.pwrite(fd, b"x", 1)) if stat.S_ISREG(os.stat(p).st_mode) else 0,
-    "futimens": lambda p: descriptor(p, os.O_RDONLY, lambda fd: os.utime(fd, ns=NOW)),
-    "fchmod": lambda p: descriptor(p, os.O_RDONLY, lambda fd: os.fchmod(fd, 0o2755)),
-    "fchown": lambda p: descriptor(p, os.O_RDONLY, lambda fd: os.fchown(fd, -1, 3001)),
+    "ftruncate": lambda p: with_descriptor(p, os.O_WRONLY, lambda fd: os.ftruncate(fd, 1)),
+    "ftruncate a descriptor for reading": lambda p: with_descriptor(p, os.O_RDONLY, lambda fd: os.ftruncate(fd, 1)),
+    "write": lambda p: (
+        with_descriptor(p, os.O_WRONLY, lambda fd: os.pwrite(fd, b"x", 1)) if stat.S_ISREG(os.stat(p).st_mode) else 0
+    ),
+    "futimens": lambda p: with_descriptor(p, os.O_RDONLY, lambda fd: os.utime(fd, ns=NOW)),
+    "fchmod": lambda p: with_descriptor(p, os.O_RDONLY, lambda fd: os.fchmod(fd, 0o2755)),
+    "fchown": lambda p: with_descriptor(p, os.O_RDONLY, lambda fd: os.fchown(fd, -1, 3001)),
     "utimensat with times": lambda p: os.utime(p, ns=NOW),
     "utimensat with now": os.utime,
     "utimensat of a link": lambda p: os.utime(p, ns=NOW, follow_symlinks=False),
@@ -100,14 +104,14 @@ EXISTING: dict[str, Callable[[str], object]] = {
     "statvfs": lambda p: os.statvfs(p).f_namemax,
     "list all below": lambda p: sorted(sorted(names + folders) for _, folders, names in os.walk(p)),
 }
-#: Calls that make what they name.
-MAKING: dict[str, Callable[[str], object]] = {
-    "create": lambda p: opened(p, os.O_CREAT | os.O_WRONLY),
-    "create and truncate": lambda p: opened(p, os.O_CREAT | os.O_RDWR | os.O_TRUNC),
-    "create for reading": lambda p: opened(p, os.O_CREAT | os.O_RDONLY),
-    "create exclusively": lambda p: opened(p, os.O_CREAT | os.O_EXCL | os.O_WRONLY),
-    "create without following": lambda p: opened(p, os.O_CREAT | os.O_NOFOLLOW | os.O_WRONLY),
-    "create a directory by open": lambda p: opened(p, os.O_CREAT | os.O_DIRECTORY | os.O_RDONLY),
+#: Calls that create their path.
+CREATING: dict[str, Callable[[str], object]] = {
+    "create": lambda p: open_and_close(p, os.O_CREAT | os.O_WRONLY),
+    "create and truncate": lambda p: open_and_close(p, os.O_CREAT | os.O_RDWR | os.O_TRUNC),
+    "create for reading": lambda p: open_and_close(p, os.O_CREAT | os.O_RDONLY),
+    "create exclusively": lambda p: open_and_close(p, os.O_CREAT | os.O_EXCL | os.O_WRONLY),
+    "create without following": lambda p: open_and_close(p, os.O_CREAT | os.O_NOFOLLOW | os.O_WRONLY),
+    "create a directory by open": lambda p: open_and_close(p, os.O_CREAT | os.O_DIRECTORY | os.O_RDONLY),
     "mkdir": lambda p: os.mkdir(p, 0o2777),
     "mkfifo": lambda p: os.mkfifo(p, 0o666),
     "mknod of a file": lambda p: os.mknod(p, stat.S_IFREG | 0o4755),
@@ -129,9 +133,9 @@ ACCESS: dict[str, Callable[[str], object]] = {
     for bits in range(1, 8)
     for effective in (False, True)
 }
-CALLS = {**EXISTING, **MAKING, **ACCESS}
-#: These change nothing, whatever they give.
-LOOKING = frozenset(ACCESS) | {
+CALLS = {**EXISTING, **CREATING, **ACCESS}
+#: Calls that change nothing, whatever their result.
+NON_MODIFYING = frozenset(ACCESS) | {
     *(
         "open for reading",
         "open for writing",
@@ -145,22 +149,30 @@ LOOKING = frozenset(ACCESS) | {
     *("link of nothing", "rename of nothing"),
 }
 
-#: What the calls with two names use beside the path.
-BESIDE = (Entry("old file"), Entry("old directory", "d", 0o755), Entry("old link", "l", text="old file"))
+#: The entries that calls with two paths use as their other path.
+EXTRA_ENTRIES = (Entry("old file"), Entry("old directory", "d", 0o755), Entry("old link", "l", text="old file"))
 
 
 class Shape(NamedTuple):
-    """A path and the tree in which it leads somewhere. `demanded`: the errno that POSIX and path_resolution(7) leave no choice
-    about, for everybody and every call."""
+    """A path, and the tree in which it is resolved.
+
+    `required_errno` is the errno that POSIX and path_resolution(7) require for every caller and call, or 0.
+    """
 
     path: str
     tree: tuple[Entry, ...] = ()
-    demanded: int = 0
+    required_errno: int = 0
     actors: tuple[Actor, ...] = (OTHER,)
 
 
-#: These look at something else before they look at the path.
-FIRST = ("symlink to nothing", "symlink to too much", "link of nothing", "rename of nothing", "create a directory by open")
+#: These calls check another argument before they resolve the path.
+FAIL_BEFORE_LOOKUP = (
+    "symlink to nothing",
+    "symlink to too much",
+    "link of nothing",
+    "rename of nothing",
+    "create a directory by open",
+)
 
 FILE = (Entry("f"),)
 FOLDER = (Entry("d", "d", 0o755),)
@@ -168,8 +180,8 @@ FULL = (Entry("d", "d", 0o755), Entry("d/f"))
 
 PATHS: dict[str, Shape] = {
     "nothing": Shape("new"),
-    "empty": Shape("", demanded=errno.ENOENT),
-    "below nothing": Shape("no/x", demanded=errno.ENOENT),
+    "empty": Shape("", required_errno=errno.ENOENT),
+    "below nothing": Shape("no/x", required_errno=errno.ENOENT),
     "below a file": Shape("f/x", FILE, errno.ENOTDIR),
     "below a FIFO": Shape("p/x", (Entry("p", "p"),), errno.ENOTDIR),
     "below a dangling link": Shape("l/x", (Entry("l", "l", text="no"),), errno.ENOENT),
@@ -179,9 +191,9 @@ PATHS: dict[str, Shape] = {
     "below links to each other": Shape("l/x", (Entry("l", "l", text="m"), Entry("m", "l", text="l")), errno.ELOOP),
     "a name of 255 bytes": Shape(NAME, (Entry(NAME),)),
     "a new name of 255 bytes": Shape(NAME),
-    "a name of 256 bytes": Shape(f"{NAME}n", demanded=errno.ENAMETOOLONG),
-    "below a name of 256 bytes": Shape(f"{NAME}n/x", demanded=errno.ENAMETOOLONG),
-    "a name of 256 bytes below nothing": Shape(f"no/{NAME}n", demanded=errno.ENOENT),
+    "a name of 256 bytes": Shape(f"{NAME}n", required_errno=errno.ENAMETOOLONG),
+    "below a name of 256 bytes": Shape(f"{NAME}n/x", required_errno=errno.ENAMETOOLONG),
+    "a name of 256 bytes below nothing": Shape(f"no/{NAME}n", required_errno=errno.ENOENT),
     "a path of 4095 bytes": Shape("./" * 2047 + "f", FILE),
     "a new path of 4095 bytes": Shape("./" * 2046 + "new"),
     "a path of 4096 bytes": Shape("./" * 2047 + "ff", FILE, errno.ENAMETOOLONG),
@@ -209,7 +221,7 @@ PATHS: dict[str, Shape] = {
 }
 
 
-#: What a mode or an owner decides about.
+#: The calls whose results depend on a mode or an owner.
 FILE_RIGHTS = [*(name for name in EXISTING if name not in ("rmdir", "chdir", "readlink", "statvfs")), *ACCESS]
 FOLDER_RIGHTS = ("list", "chdir", "stat", "rmdir", "rename it", "access 7", "setxattr", "list all below")
 ENTRY_RIGHTS = ("stat", "unlink", "rename it", "chmod", "open for reading", "create", "link it", "rename of a file")
@@ -221,7 +233,7 @@ FOLDER_MODES = (0o000, 0o700, 0o300, 0o500, 0o600, 0o050, 0o005, 0o003, 0o777, 0
 
 
 def _permissions() -> Iterator[tuple[str, Shape, Sequence[str]]]:
-    """Modes of files, and modes of the directories that hold them."""
+    """Yield a name, a shape and the calls to make, for each mode of a file and of a directory."""
     for mode in FILE_MODES:
         yield f"a file of mode {mode:o}", Shape("f", (Entry("f", mode=mode),), actors=ACTORS), FILE_RIGHTS
     for mode in FOLDER_MODES:
@@ -233,7 +245,7 @@ def _permissions() -> Iterator[tuple[str, Shape, Sequence[str]]]:
 
 
 def _sticky(mode: int) -> Iterator[tuple[str, Shape, Sequence[str]]]:
-    """Whose directory, whose entry."""
+    """Yield a name, a shape and the calls to make, for each owner of a sticky directory and of an entry in it."""
     for owner in (OWNER, MEMBER, ROOT):
         folder = Entry("d", "d", mode, owner, OWNER.gid)
         for victim in (OWNER, MEMBER, ROOT):
@@ -246,101 +258,110 @@ def _sticky(mode: int) -> Iterator[tuple[str, Shape, Sequence[str]]]:
             )
 
 
-def cases_of(calls: Iterable[str], shape: str, found: Shape) -> Iterator[Case]:
-    """One case for all calls that change nothing, because they only look or because all of them fail; one for each other."""
-    asked: dict[str, Callable[[], object]] = {name: partial(CALLS[name], found.path) for name in calls}
-    idle = {name: call for name, call in asked.items() if name in LOOKING or found.demanded}
-    for who in found.actors:
-        if idle:
-            yield Case(shape, who, (*(BESIDE if found.demanded else ()), *found.tree), idle)
-        for name in asked.keys() - idle.keys():
-            if name == "chown to the same" and who not in (ROOT, OWNER):
-                continue  # POSIX lets it do nothing. FUSE does not tell it from a write, so a stranger's does nothing here
-            beside = BESIDE if " of " in name or "onto" in name or name == "link" else ()
-            yield Case(shape, who, (*beside, *found.tree), {name: asked[name]})
+def cases_of(calls: Iterable[str], label: str, shape: Shape) -> Iterator[Case]:
+    """Yield one case for all calls that change nothing, because they only read or must fail, and one case for each
+    other call.
+    """
+    bound_calls: dict[str, Callable[[], object]] = {name: partial(CALLS[name], shape.path) for name in calls}
+    harmless = {name: call for name, call in bound_calls.items() if name in NON_MODIFYING or shape.required_errno}
+    for actor in shape.actors:
+        if harmless:
+            yield Case(label, actor, (*(EXTRA_ENTRIES if shape.required_errno else ()), *shape.tree), harmless)
+        for name in bound_calls.keys() - harmless.keys():
+            if name == "chown to the same" and actor not in (ROOT, OWNER):
+                continue  # POSIX allows a no-op, which it is here because FUSE cannot distinguish it from a write
+            extra = EXTRA_ENTRIES if " of " in name or "onto" in name or name == "link" else ()
+            yield Case(label, actor, (*extra, *shape.tree), {name: bound_calls[name]})
 
 
-def compared(here: Path, home: Path, cases: list[Case], through: tuple[Path, Path] | None = None) -> list[Outcome]:
-    """The outcomes on the mount, which are those of the local file system."""
+def compare_outcomes(here: Path, home: Path, cases: list[Case], through: tuple[Path, Path] | None = None) -> list[Outcome]:
+    """Run the cases on the mount and locally, assert that the outcomes are equal, and return them."""
     new = ("new", "d/x", "d/new", NAME)
     home.chmod(0o755)
-    ways = through or (None, None)
-    ours = observe(here / "cases", cases, new=new, through=ways[0])
-    local = observe(home / "cases", cases, new=new, through=ways[1])
-    found = differences(cases, ours, local)
-    assert not found, f"{len(found)} differences in {len(cases)} cases:\n" + "\n".join(found[:60])
+    aliases = through or (None, None)
+    ours = observe(here / "cases", cases, new=new, through=aliases[0])
+    local = observe(home / "cases", cases, new=new, through=aliases[1])
+    mismatches = differences(cases, ours, local)
+    assert not mismatches, f"{len(mismatches)} differences in {len(cases)} cases:\n" + "\n".join(mismatches[:60])
     return ours
 
 
-def said_by(call: str, number: int) -> str:
-    """How a call reports an errno: two of them do not."""
+def result_for_errno(call: str, number: int) -> str:
+    """Return a call's result when it meets the errno `number`. os.access and os.walk do not raise."""
     return "False" if call.startswith("access") else "[]" if call == "list all below" else errno.errorcode[number]
 
 
-def test_every_call_on_every_shape_of_path(here: Path, home: Path) -> None:
-    cases = [one for shape, found in PATHS.items() for one in cases_of((*EXISTING, *MAKING), shape, found)]
-    outcomes = compared(here, home, cases)
-    for asked, outcome in zip(cases, outcomes, strict=True):
-        demanded = PATHS[asked.name].demanded
+def test_every_call_on_every_shape_of_path_matches_a_local_file_system(here: Path, home: Path) -> None:
+    cases = [case for label, shape in PATHS.items() for case in cases_of((*EXISTING, *CREATING), label, shape)]
+    outcomes = compare_outcomes(here, home, cases)
+    for case, outcome in zip(cases, outcomes, strict=True):
+        required_errno = PATHS[case.name].required_errno
         for call, result in outcome.results.items():
-            if demanded and call not in FIRST:
-                assert result == said_by(call, demanded), f"{call}: {asked.name}"
+            if required_errno and call not in FAIL_BEFORE_LOOKUP:
+                assert result == result_for_errno(call, required_errno), f"{call}: {case.name}"
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_modes_decide_about_files_and_directories(here: Path, home: Path, part: int) -> None:
+def test_permission_bits_are_enforced_as_on_a_local_file_system(here: Path, home: Path, part: int) -> None:
     shapes = list(_permissions())[part::4]
-    compared(here, home, [one for shape, found, calls in shapes for one in cases_of(calls, shape, found)])
+    compare_outcomes(here, home, [case for label, shape, calls in shapes for case in cases_of(calls, label, shape)])
 
 
 @pytest.mark.parametrize("mode", [0o1777, 0o3777], ids=oct)
-def test_sticky_directories_protect_what_is_anothers(here: Path, home: Path, mode: int) -> None:
-    asked = [(one, found) for shape, found, calls in _sticky(mode) for one in cases_of(calls, shape, found)]
-    outcomes = compared(here, home, [one for one, _ in asked])
-    for (one, found), outcome in zip(asked, outcomes, strict=True):
-        folder, victim = found.tree
-        free = one.who.uid in (0, folder.owner.uid, victim.owner.uid)
+def test_sticky_directories_protect_the_entries_of_other_users(here: Path, home: Path, mode: int) -> None:
+    shaped_cases = [(case, shape) for label, shape, calls in _sticky(mode) for case in cases_of(calls, label, shape)]
+    outcomes = compare_outcomes(here, home, [case for case, _ in shaped_cases])
+    for (case, shape), outcome in zip(shaped_cases, outcomes, strict=True):
+        folder, victim = shape.tree
+        allowed = case.who.uid in (0, folder.owner.uid, victim.owner.uid)
         for call, result in outcome.results.items():
             if call in ("unlink", "rmdir", "rename of a file"):
-                assert result == ("None" if free else "EPERM"), f"{call}: {one.name} as {one.who.name}"
+                assert result == ("None" if allowed else "EPERM"), f"{call}: {case.name} as {case.who.name}"
 
 
 def test_nothing_changes_through_a_read_only_mount(here: Path, home: Path) -> None:
-    """EROFS comes after the path was walked and before permissions are looked at, but for what exists already."""
-    tree = (*BESIDE, Entry("f", mode=0o6777), Entry("d", "d", 0o777), Entry("d/f"), Entry("l", "l", text="f"), Entry("p", "p"))
+    """EROFS comes after errors of path resolution and before permission errors, except where the target exists already."""
+    tree = (
+        *EXTRA_ENTRIES,
+        Entry("f", mode=0o6777),
+        Entry("d", "d", 0o777),
+        Entry("d/f"),
+        Entry("l", "l", text="f"),
+        Entry("p", "p"),
+    )
     paths = ("f", "d", "l", "p", "new", "d/f", "d/x", "no/x", "f/x", "f/", "new/", ".", "d/..")
-    calls = (*EXISTING, *MAKING, *ACCESS)
+    calls = (*EXISTING, *CREATING, *ACCESS)
     cases = [
-        Case(f"read-only {path}", who, tree, {name: partial(CALLS[name], path) for name in calls})
+        Case(f"read-only {path}", actor, tree, {name: partial(CALLS[name], path) for name in calls})
         for path in paths
-        for who in (ROOT, OTHER)
+        for actor in (ROOT, OTHER)
     ]
     with read_only(here / "cases", here / "ro"), read_only(home / "cases", home / "ro"):
-        outcomes = compared(here, home, cases, (here / "ro", home / "ro"))
-    said = {asked.name: outcome.results for asked, outcome in zip(cases, outcomes, strict=True) if asked.who is ROOT}
+        outcomes = compare_outcomes(here, home, cases, (here / "ro", home / "ro"))
+    root_results = {case.name: outcome.results for case, outcome in zip(cases, outcomes, strict=True) if case.who is ROOT}
     changes = ("unlink", "chmod", "chown to another user", "truncate", "utimensat with now", "rename it", "open for writing")
-    assert {call: said["read-only f"][call] for call in changes} == dict.fromkeys(changes, "EROFS")
-    assert {said["read-only new"][call] for call in ("create", "mkdir", "mkfifo", "symlink", "link")} == {"EROFS"}
+    assert {call: root_results["read-only f"][call] for call in changes} == dict.fromkeys(changes, "EROFS")
+    assert {root_results["read-only new"][call] for call in ("create", "mkdir", "mkfifo", "symlink", "link")} == {"EROFS"}
 
 
 @contextmanager
-def read_only(folder: Path, way: Path) -> Iterator[None]:
-    """The same folder once more at `way`, where nothing may be written."""
+def read_only(folder: Path, mountpoint: Path) -> Iterator[None]:
+    """Create `folder`, and bind-mount it read-only at `mountpoint`."""
     folder.mkdir()
     folder.chmod(0o755)
-    way.mkdir()
-    subprocess.run(["mount", "--bind", folder, way], check=True)
+    mountpoint.mkdir()
+    subprocess.run(["mount", "--bind", folder, mountpoint], check=True)
     try:
-        subprocess.run(["mount", "-o", "remount,bind,ro", way], check=True)
+        subprocess.run(["mount", "-o", "remount,bind,ro", mountpoint], check=True)
         yield
     finally:
-        subprocess.run(["umount", "-l", way], check=True)
+        subprocess.run(["umount", "-l", mountpoint], check=True)
 
 
-def test_a_program_that_runs_is_not_written_to(here: Path, home: Path) -> None:
-    """ETXTBSY, both ways, as on the local file system."""
+def test_a_running_program_cannot_be_written_to(here: Path, home: Path) -> None:
+    """Nor can a file that is open for writing be executed. Both fail with ETXTBSY, as on the local file system."""
 
-    def seen(folder: Path) -> dict[str, str]:
+    def outcomes_in(folder: Path) -> dict[str, str]:
         program = folder / "program"
         shutil.copy(shutil.which("sleep") or "", program)
         with subprocess.Popen([program, "600"]) as running:
@@ -362,14 +383,14 @@ def test_a_program_that_runs_is_not_written_to(here: Path, home: Path) -> None:
         after = outcome_of(lambda: subprocess.run([program, "0"]).returncode)
         return {**while_it_runs, "run while open for writing": while_written, "run": after}
 
-    ours, local = seen(here), seen(home)
+    ours, local = outcomes_in(here), outcomes_in(home)
     assert ours == local
     assert ours["open for writing"] == ours["truncate"] == ours["run while open for writing"] == "ETXTBSY"
     assert ours["run"] == "0"
 
 
-def test_no_name_leads_to_another_file_system(here: Path, home: Path) -> None:
-    """EXDEV, both ways."""
+def test_rename_and_link_across_file_systems_fail_with_exdev(here: Path, home: Path) -> None:
+    """This holds in both directions."""
     (here / "ours").touch()
     (home / "local").touch()
     for call in (os.rename, os.link):

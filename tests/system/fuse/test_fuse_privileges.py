@@ -1,7 +1,7 @@
 """Privileges are capabilities in the mount's user namespace, whatever a process claims (keelfs/client/files/permission.py).
 
-The kernel checks most calls. The ioctls that 32-bit programs set inode flags with are passed on unchecked when a 64-bit program
-uses them, and so an ordinary user could make root's files immutable.
+The kernel checks most calls. But if a 64-bit program uses the 32-bit ioctls for inode flags, the kernel passes them on
+unchecked. Without the mount's own check, an ordinary user could then make root's files immutable.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), int(sys.argv[2]), struct.pack("<Q
 """
 
 
-def flagging(path: Path, flags: int, number: int) -> Callable[[], Any]:
+def flag_setter(path: Path, flags: int, number: int) -> Callable[[], Any]:
     def call() -> None:
         fd = os.open(path, os.O_RDONLY)
         try:
@@ -60,9 +60,11 @@ def owned(here: Path) -> Iterator[dict[str, Path]]:
 
 @pytest.mark.parametrize("number", SETFLAGS.values(), ids=SETFLAGS)
 @pytest.mark.parametrize("namespaces", [0, NEW_USER, NEW_USER | NEW_PID], ids=["none", "user", "user-and-pid"])
-def test_no_user_namespace_gives_inode_flags(cluster: Cluster, owned: dict[str, Path], namespaces: int, number: int) -> None:
+def test_a_user_namespace_grants_no_privilege_to_set_inode_flags(
+    cluster: Cluster, owned: dict[str, Path], namespaces: int, number: int
+) -> None:
     def refusal(path: Path, flags: int) -> object:
-        call = flagging(path, flags, number)
+        call = flag_setter(path, flags, number)
         return as_user(BOB, apart(namespaces, call) if namespaces else call)
 
     for path in (cluster.mountpoint, owned["root's"]):
@@ -76,39 +78,39 @@ def test_no_user_namespace_gives_inode_flags(cluster: Cluster, owned: dict[str, 
 
 
 @pytest.mark.parametrize("number", SETFLAGS.values(), ids=SETFLAGS)
-def test_root_needs_the_capability(owned: dict[str, Path], number: int) -> None:
+def test_root_needs_cap_linux_immutable_to_make_a_file_immutable(owned: dict[str, Path], number: int) -> None:
     path = owned["bob's"]
-    without = ["setpriv", "--bounding-set", "-linux_immutable", "--inh-caps", "-linux_immutable"]
+    drop_capability = ["setpriv", "--bounding-set", "-linux_immutable", "--inh-caps", "-linux_immutable"]
     refused = subprocess.run(
-        [*without, sys.executable, "-c", SET_IMMUTABLE, path, str(number)], check=False, capture_output=True, text=True
+        [*drop_capability, sys.executable, "-c", SET_IMMUTABLE, path, str(number)], check=False, capture_output=True, text=True
     )
     assert "PermissionError" in refused.stderr
     assert get_flags(path) == 0
-    assert forked(apart(NEW_PID, flagging(path, IMMUTABLE, number))) is None  # seen by the number that it has here
+    assert forked(apart(NEW_PID, flag_setter(path, IMMUTABLE, number))) is None  # the mount sees the caller's outer PID
     assert get_flags(path) == IMMUTABLE
-    assert forked(flagging(path, 0, number)) is None
-    assert forked(apart(NEW_USER, flagging(path, IMMUTABLE, number))) == "EPERM"
+    assert forked(flag_setter(path, 0, number)) is None
+    assert forked(apart(NEW_USER, flag_setter(path, IMMUTABLE, number))) == "EPERM"
     assert get_flags(path) == 0
 
 
-def test_other_calls_that_only_root_may_make(owned: dict[str, Path]) -> None:
-    roots, bobs = owned["root's"], owned["bob's"]
-    os.setxattr(bobs, "trusted.secret", b"1")
+def test_a_user_namespace_grants_none_of_roots_other_privileges(owned: dict[str, Path]) -> None:
+    root_file, bob_file = owned["root's"], owned["bob's"]
+    os.setxattr(bob_file, "trusted.secret", b"1")
     calls: dict[str, Callable[[], Any]] = {
-        "chown": lambda: os.chown(bobs, BOB.uid + 1, -1),
-        "mknod": lambda: os.mknod(bobs.with_name("null"), stat.S_IFCHR | 0o666, os.makedev(1, 3)),
-        "write": lambda: roots.write_bytes(b"x"),
-        "chmod": lambda: roots.chmod(0o666),
-        "utime": lambda: os.utime(roots, ns=(1, 1)),
-        "unlink": roots.unlink,
-        "setxattr": lambda: os.setxattr(bobs, "trusted.mine", b"1"),
-        "getxattr": lambda: os.getxattr(bobs, "trusted.secret").decode(),
-        "truncate": lambda: os.truncate(roots, 0),
+        "chown": lambda: os.chown(bob_file, BOB.uid + 1, -1),
+        "mknod": lambda: os.mknod(bob_file.with_name("null"), stat.S_IFCHR | 0o666, os.makedev(1, 3)),
+        "write": lambda: root_file.write_bytes(b"x"),
+        "chmod": lambda: root_file.chmod(0o666),
+        "utime": lambda: os.utime(root_file, ns=(1, 1)),
+        "unlink": root_file.unlink,
+        "setxattr": lambda: os.setxattr(bob_file, "trusted.mine", b"1"),
+        "getxattr": lambda: os.getxattr(bob_file, "trusted.secret").decode(),
+        "truncate": lambda: os.truncate(root_file, 0),
     }
     for name, call in calls.items():
         assert as_user(BOB, apart(NEW_USER, call)) in ("EPERM", "EACCES", "ENODATA", "EINVAL"), name
-    assert as_user(BOB, apart(NEW_USER, lambda: os.listxattr(bobs))) == []
-    assert os.listxattr(bobs) == ["trusted.secret"]
+    assert as_user(BOB, apart(NEW_USER, lambda: os.listxattr(bob_file))) == []
+    assert os.listxattr(bob_file) == ["trusted.secret"]
 
 
 def test_root_of_a_user_namespace_may_change_the_files_that_it_maps(here: Path) -> None:
@@ -122,5 +124,5 @@ def test_root_of_a_user_namespace_may_change_the_files_that_it_maps(here: Path) 
         child.stdout.readline()
         Path(f"/proc/{child.pid}/uid_map").write_text("0 2000 3")
         Path(f"/proc/{child.pid}/gid_map").write_text("0 3000 3")
-    found = (here / "f").stat()
-    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), found.st_mtime) == (2002, 3002, 0o2755, 5)
+    status = (here / "f").stat()
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode), status.st_mtime) == (2002, 3002, 0o2755, 5)

@@ -50,7 +50,7 @@ def source_tree(module_home: Path) -> Path:
 
 
 @pytest.mark.needs("rsync", "setfattr")
-def test_tar_unpacks_a_tree_that_rsync_cannot_tell_from_the_original(here: Path, source_tree: Path) -> None:
+def test_tar_extracts_a_tree_identical_to_the_original(here: Path, source_tree: Path) -> None:
     sh(
         'tar -C "$S" --xattrs --xattrs-include="*" -cf - . | tar -C "$PWD" --xattrs --xattrs-include="*" -xpf -',
         here,
@@ -61,7 +61,7 @@ def test_tar_unpacks_a_tree_that_rsync_cannot_tell_from_the_original(here: Path,
 
 
 @pytest.mark.needs("git")
-def test_git_clone_fsck_status(here: Path, scratch: Path) -> None:
+def test_git_clone_commit_and_gc_leave_a_clean_repository(here: Path, scratch: Path) -> None:
     origin = scratch / "origin"
     git = "git -c user.name=t -c user.email=t@localhost"
     sh(
@@ -103,7 +103,7 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
-def test_sqlite_with_four_writers(here: Path, mode: str) -> None:
+def test_sqlite_serializes_four_concurrent_writers(here: Path, mode: str) -> None:
     path = here / "data.db"
     writers, rows = 4, 15
     program = (
@@ -162,11 +162,11 @@ def test_sparse_copies_stay_sparse(here: Path, scratch: Path) -> None:
         file.seek(10 << 20)
         file.write(b"in the middle")
         file.truncate(100 << 20)
-    for how in ("always", "auto"):
-        sh(f"cp --sparse={how} {original} {how} && cmp {original} {how}", here)
-        found = os.stat(here / how)
-        assert found.st_size == 100 << 20
-        assert found.st_blocks * 512 < 1 << 20
+    for sparse_mode in ("always", "auto"):
+        sh(f"cp --sparse={sparse_mode} {original} {sparse_mode} && cmp {original} {sparse_mode}", here)
+        status = os.stat(here / sparse_mode)
+        assert status.st_size == 100 << 20
+        assert status.st_blocks * 512 < 1 << 20
     sh("cp --sparse=auto always again && cmp always again", here)
     assert os.stat(here / "again").st_blocks * 512 < 1 << 20
 
@@ -181,7 +181,7 @@ def test_du_counts_allocated_bytes(here: Path) -> None:
     assert int(sh("du -B1 --apparent-size holes", here).split()[0]) == 50 << 20
 
 
-def test_dd_changes_the_middle_only(here: Path) -> None:
+def test_dd_with_notrunc_overwrites_only_the_given_range(here: Path) -> None:
     content = bytearray(os.urandom(9 << 20))
     (here / "file").write_bytes(content)
     patch = os.urandom(70_000)
@@ -226,63 +226,65 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [3000, 10_000])
-def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
-    """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
-    mount, thousands at a time, since one directory of one mount takes one change at a time."""
+def test_a_listing_during_deletions_returns_each_remaining_name_once(cluster: Cluster, here: Path, count: int) -> None:
+    """A client without a mount creates and finally removes the files, with many requests in flight.
+
+    That is faster, because a mount handles only one change at a time in a directory.
+    """
     folder = here / "many"
     folder.mkdir()
     sync_file_system(folder)  # until then, only the mount may know the folder's inode
     names = [b"%06d" % number for number in range(count)]
-    asyncio.run(in_bulk(cluster.url, folder.stat().st_ino, names, make))
-    seen: list[bytes] = []
-    gone: set[bytes] = set()
-    listed = threading.Event()
+    asyncio.run(in_bulk(cluster.url, folder.stat().st_ino, names, create_request))
+    listed_names: list[bytes] = []
+    removed: set[bytes] = set()
+    listing_done = threading.Event()
 
     def remove_some(start: int) -> None:
         for name in names[start::8]:
-            if listed.is_set():
+            if listing_done.is_set():
                 return
             os.unlink(os.fsencode(folder) + b"/" + name)
-            gone.add(name)
+            removed.add(name)
 
     removers = [threading.Thread(target=remove_some, args=(start,)) for start in range(4)]
     with os.scandir(os.fsencode(folder)) as entries:
         for entry in entries:
-            if not seen:
+            if not listed_names:
                 for thread in removers:
                     thread.start()
-            seen.append(entry.name)
-            if len(seen) % 100 == 0:  # leave the removers time: about as many names go as are listed before them
-                wait_for(lambda: len(gone) > len(seen) // 50 or not any(t.is_alive() for t in removers), "deletions")
-    listed.set()
+            listed_names.append(entry.name)
+            if len(listed_names) % 100 == 0:  # wait for the removers, so that deletions overlap the whole listing
+                wait_for(lambda: len(removed) > len(listed_names) // 50 or not any(t.is_alive() for t in removers), "deletions")
+    listing_done.set()
     for thread in removers:
         thread.join()
-    assert len(gone) > count // 100
-    assert len(seen) == len(set(seen)), "a name was listed twice"
-    assert set(names) - gone <= set(seen), "a name that stayed was not listed"
-    assert set(os.listdir(os.fsencode(folder))) == set(names) - gone
-    asyncio.run(in_bulk(cluster.url, folder.stat().st_ino, sorted(set(names) - gone), remove))
+    assert len(removed) > count // 100
+    assert len(listed_names) == len(set(listed_names)), "a name was listed twice"
+    assert set(names) - removed <= set(listed_names), "a name that stayed was not listed"
+    assert set(os.listdir(os.fsencode(folder))) == set(names) - removed
+    asyncio.run(in_bulk(cluster.url, folder.stat().st_ino, sorted(set(names) - removed), unlink_request))
     wait_for(lambda: os.listdir(folder) == [], "the mount hears of every deletion")
     folder.rmdir()
 
 
-def make(parent: int, name: bytes) -> pb.Request:
+def create_request(parent: int, name: bytes) -> pb.Request:
     return pb.Request(create=pb.Create(parent=parent, name=name, mode=0o644, exclusive=True, cred=pb.Cred(skip_checks=True)))
 
 
-def remove(parent: int, name: bytes) -> pb.Request:
+def unlink_request(parent: int, name: bytes) -> pb.Request:
     return pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=pb.Cred(skip_checks=True)))
 
 
 async def in_bulk(url: str, parent: int, names: list[bytes], request: Callable[[int, bytes], pb.Request]) -> None:
-    """The same change for every name, many in flight."""
+    """Send `request(parent, name)` for every name, with many requests in flight."""
     client = await connect(url, "test")
-    left = iter(names)
+    remaining = iter(names)
 
     async def worker() -> None:
-        for name in left:
-            done = await client.change(request(parent, name))
-            client.release(int.from_bytes(done.attr[:8], "little"))
+        for name in remaining:
+            reply = await client.change(request(parent, name))
+            client.release(int.from_bytes(reply.attr[:8], "little"))
 
     await asyncio.gather(*(worker() for _ in range(256)))
     await client.close()

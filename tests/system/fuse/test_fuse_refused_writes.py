@@ -40,7 +40,7 @@ def path(here: Path) -> Path:
 
 
 @pytest.mark.parametrize("offset", [0, 100, 5000])
-def test_a_write_that_a_quota_refuses_or_cuts_short(path: Path, offset: int) -> None:
+def test_bytes_that_a_quota_refuses_do_not_stay_in_the_page_cache(path: Path, offset: int) -> None:
     keelfs("quota", "set", path.parent, "--bytes", "8KiB")
     with cached(path) as (fd, mapped):
         try:
@@ -48,14 +48,16 @@ def test_a_write_that_a_quota_refuses_or_cuts_short(path: Path, offset: int) -> 
         except OSError as error:
             count = 0 if error.errno == errno.EDQUOT else -1
         assert 0 <= count < 100_000
-        wanted = OLD[:offset] + b"b" * count + OLD[offset + count :]
-        assert mapped[:] == wanted[: len(OLD)]
-        assert os.pread(fd, 200_000, 0) == wanted
-    assert path.read_bytes() == wanted
+        expected = OLD[:offset] + b"b" * count + OLD[offset + count :]
+        assert mapped[:] == expected[: len(OLD)]
+        assert os.pread(fd, 200_000, 0) == expected
+    assert path.read_bytes() == expected
 
 
-def test_a_write_to_a_file_with_names_in_two_directories_below_one_quota(path: Path) -> None:
-    """The quota counts the file twice, so only half of the free quota fits. `write` must know that, not only `close`."""
+def test_a_write_is_cut_short_when_a_quota_counts_a_hard_linked_file_twice(path: Path) -> None:
+    """The file has names in two directories, so only half of the free quota fits. `write` must report that, not
+    only `close`.
+    """
     (path.parent / "below").mkdir()
     os.link(path, path.parent / "below/file")
     keelfs("quota", "set", path.parent, "--bytes", "96KiB")
@@ -65,7 +67,7 @@ def test_a_write_to_a_file_with_names_in_two_directories_below_one_quota(path: P
     assert path.read_bytes() == b"b" * count + OLD[count:]
 
 
-def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
+def test_a_refused_write_to_an_immutable_file_does_not_stay_in_the_page_cache(path: Path) -> None:
     with cached(path) as (fd, mapped):
         set_flags(path, IMMUTABLE)
         try:
@@ -77,21 +79,21 @@ def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
 
 
 @pytest.mark.parametrize("beside", ["nothing", "reader", "flock", "lockf"])
-def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path, beside: str) -> None:
+def test_a_write_whose_commit_is_refused_does_not_stay_in_the_page_cache(cluster: Cluster, path: Path, beside: str) -> None:
     """The write itself succeeds. The mount discards it at the writer's close, and the kernel must not keep it."""
-    mine = cluster.mount("refused", "-o", "dirsync") / path.relative_to(cluster.mountpoint)
-    assert mine.read_bytes() == OLD
+    writer_path = cluster.mount("refused", "-o", "dirsync") / path.relative_to(cluster.mountpoint)
+    assert writer_path.read_bytes() == OLD
     try:
-        with open(mine, "rb", buffering=0) if beside == "reader" else contextlib.nullcontext() as reader:
-            fd = os.open(mine, os.O_WRONLY)
+        with open(writer_path, "rb", buffering=0) if beside == "reader" else contextlib.nullcontext() as reader:
+            fd = os.open(writer_path, os.O_WRONLY)
             if beside in ("flock", "lockf"):
                 getattr(fcntl, beside)(fd, fcntl.LOCK_EX)
             os.write(fd, b"b" * 9000)
             set_flags(path, IMMUTABLE)
             with pytest.raises(PermissionError):
                 os.close(fd)
-            assert mine.stat().st_size == len(OLD)
-            assert mine.read_bytes() == OLD
+            assert writer_path.stat().st_size == len(OLD)
+            assert writer_path.read_bytes() == OLD
             assert reader is None or reader.read() == OLD
     finally:
         set_flags(path, 0)

@@ -29,22 +29,22 @@ PROGRAM: Final = Path("/usr/bin/cat")
 CAPABILITIES: Final = struct.pack("<IIIII", 0x02000001, 1 << 7 | 1 << 1, 0, 0, 0)
 
 
-class Powers(NamedTuple):
+class Privileges(NamedTuple):
     uid: int
     gid: int
     capabilities: int
 
 
-def powers_of(program: Path) -> Powers:
-    """What the program has when this process runs it."""
-    told = subprocess.run([program, "/proc/self/status"], check=True, capture_output=True, text=True).stdout
-    status = dict(line.split(":", 1) for line in told.splitlines())
-    return Powers(int(status["Uid"].split()[1]), int(status["Gid"].split()[1]), int(status["CapEff"], 16))
+def privileges_of(program: Path) -> Privileges:
+    """Run the program, and return its effective uid, gid and capabilities."""
+    output = subprocess.run([program, "/proc/self/status"], check=True, capture_output=True, text=True).stdout
+    status = dict(line.split(":", 1) for line in output.splitlines())
+    return Privileges(int(status["Uid"].split()[1]), int(status["Gid"].split()[1]), int(status["CapEff"], 16))
 
 
 @pytest.fixture(scope="module")
 def pair(module_home: Path) -> Iterator[Cluster]:
-    """Mounts 'a' and 'b' that honour set-id bits, whose kernel may keep attributes for a minute."""
+    """Mounts 'a' and 'b' that honor set-id bits, whose kernel may keep attributes for a minute."""
     with Cluster(module_home) as cluster:
         cluster.start()
         for name in ("a", "b"):
@@ -74,7 +74,7 @@ def there(pair: Cluster, path: Path) -> Path:
 # --- ways to change a file's contents. All leave a program that runs.
 
 
-def opened(flags: int, write: Callable[[int, bytes], object]) -> Callable[[Path], None]:
+def through_descriptor(flags: int, write: Callable[[int, bytes], object]) -> Callable[[Path], None]:
     def change(path: Path) -> None:
         data = PROGRAM.read_bytes()
         fd = os.open(path, flags)
@@ -87,13 +87,13 @@ def opened(flags: int, write: Callable[[int, bytes], object]) -> Callable[[Path]
 
 
 def write_all(fd: int, data: bytes) -> None:
-    left = memoryview(data)
-    while left:
-        left = left[os.write(fd, left) :]
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[os.write(fd, remaining) :]
 
 
 def write_direct(fd: int, data: bytes) -> None:
-    with mmap.mmap(-1, 4096) as page:  # aligned, as O_DIRECT wants it
+    with mmap.mmap(-1, 4096) as page:  # aligned, as O_DIRECT requires
         page.write(data[:4096])
         os.pwrite(fd, page, 0)
 
@@ -118,7 +118,7 @@ def write_mapped(fd: int, data: bytes) -> None:
 
 
 def copy_within(fd: int, data: bytes) -> None:
-    """The last page once more, behind the end."""
+    """Copy the file's first page to its end."""
     os.copy_file_range(fd, fd, 4096, 0, len(data))
 
 
@@ -126,82 +126,82 @@ def allocate(mode: int) -> Callable[[int, bytes], None]:
     return lambda fd, data: fallocate(fd, mode, len(data), 4096)
 
 
-def truncated(path: Path) -> None:
+def extend_by_truncate(path: Path) -> None:
     os.truncate(path, path.stat().st_size + 1)
 
 
 def by_another_name(path: Path) -> None:
-    opened(os.O_WRONLY, write_all)(path.with_name("other-name"))
+    through_descriptor(os.O_WRONLY, write_all)(path.with_name("other-name"))
 
 
 WRITE: Final = os.O_WRONLY
-WAYS: Final[dict[str, Callable[[Path], None]]] = {
-    "write": opened(WRITE, write_all),
-    "write-a-byte": opened(WRITE, lambda fd, data: os.write(fd, data[:1])),
-    "append": opened(WRITE | os.O_APPEND, lambda fd, data: os.write(fd, b"x")),
-    "truncate-at-open": opened(WRITE | os.O_TRUNC, write_all),
-    "create-over": opened(WRITE | os.O_TRUNC | os.O_CREAT, write_all),
-    "direct": opened(WRITE | os.O_DIRECT, write_direct),
-    "sync": opened(WRITE | os.O_SYNC, write_all),
-    "splice": opened(WRITE, write_by_splice),
-    "sendfile": opened(WRITE, write_by_sendfile),
-    "mmap": opened(os.O_RDWR, write_mapped),
-    "copy-file-range": opened(os.O_RDWR, copy_within),
-    "fallocate": opened(WRITE, allocate(0)),
-    "zero-range": opened(WRITE, allocate(0x10)),
-    "punch-hole": opened(WRITE, allocate(0x03)),
-    "ftruncate": opened(WRITE, lambda fd, data: os.ftruncate(fd, len(data) + 1)),
-    "truncate": truncated,
+MODIFICATIONS: Final[dict[str, Callable[[Path], None]]] = {
+    "write": through_descriptor(WRITE, write_all),
+    "write-a-byte": through_descriptor(WRITE, lambda fd, data: os.write(fd, data[:1])),
+    "append": through_descriptor(WRITE | os.O_APPEND, lambda fd, data: os.write(fd, b"x")),
+    "truncate-at-open": through_descriptor(WRITE | os.O_TRUNC, write_all),
+    "create-over": through_descriptor(WRITE | os.O_TRUNC | os.O_CREAT, write_all),
+    "direct": through_descriptor(WRITE | os.O_DIRECT, write_direct),
+    "sync": through_descriptor(WRITE | os.O_SYNC, write_all),
+    "splice": through_descriptor(WRITE, write_by_splice),
+    "sendfile": through_descriptor(WRITE, write_by_sendfile),
+    "mmap": through_descriptor(os.O_RDWR, write_mapped),
+    "copy-file-range": through_descriptor(os.O_RDWR, copy_within),
+    "fallocate": through_descriptor(WRITE, allocate(0)),
+    "zero-range": through_descriptor(WRITE, allocate(0x10)),
+    "punch-hole": through_descriptor(WRITE, allocate(0x03)),
+    "ftruncate": through_descriptor(WRITE, lambda fd, data: os.ftruncate(fd, len(data) + 1)),
+    "truncate": extend_by_truncate,
     "hard-link": by_another_name,
 }
 
 
-def change_and_run(way: str, path: Path, run: Path) -> list[int]:
-    """As BOB: what he changes and runs."""
+def change_and_run(modification: str, path: Path, run_path: Path) -> list[int]:
+    """As BOB, modify the program at `path`, run it as `run_path`, and return its privileges."""
 
     def act() -> list[int]:
-        WAYS[way](path)
-        return list(powers_of(run))
+        MODIFICATIONS[modification](path)
+        return list(privileges_of(run_path))
 
-    found: list[int] = as_user(BOB, act)
-    return found
+    privileges: list[int] = as_user(BOB, act)
+    return privileges
 
 
 @pytest.mark.parametrize("where", ["here", "there"])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", MODIFICATIONS)
 def test_a_changed_program_runs_without_privileges(pair: Cluster, program: Path, way: str, where: str) -> None:
     os.link(program, program.with_name("other-name"))
-    run = program if where == "here" else there(pair, program)
-    before = as_user(BOB, lambda: list(powers_of(run)))
+    run_path = program if where == "here" else there(pair, program)
+    before = as_user(BOB, lambda: list(privileges_of(run_path)))
     assert before[:2] == [0, 0], "an unchanged program has its owner's powers"
-    assert change_and_run(way, program, run) == [BOB.uid, BOB.gid, 0]
+    assert change_and_run(way, program, run_path) == [BOB.uid, BOB.gid, 0]
     assert program.stat().st_mode & 0o7777 == 0o777
 
 
-def test_a_program_that_was_made_without_a_name(program: Path) -> None:
+def test_a_program_created_with_o_tmpfile_loses_its_set_id_bits_when_changed(program: Path) -> None:
     fd = os.open(program.parent, os.O_TMPFILE | os.O_RDWR)
     write_all(fd, PROGRAM.read_bytes())
     os.fchmod(fd, 0o6777)
     linked = program.with_name("linked")
     name_file(fd, linked)
     os.close(fd)
-    assert as_user(BOB, lambda: list(powers_of(linked)))[:2] == [0, 0]
+    assert as_user(BOB, lambda: list(privileges_of(linked)))[:2] == [0, 0]
     assert change_and_run("write-a-byte", linked, linked) == [BOB.uid, BOB.gid, 0]
 
 
-def test_root_keeps_the_bits_of_what_it_changes(program: Path) -> None:
-    opened(os.O_WRONLY, write_all)(program)
+def test_changes_by_root_keep_the_set_id_bits(program: Path) -> None:
+    through_descriptor(os.O_WRONLY, write_all)(program)
     os.truncate(program, program.stat().st_size + 1)
     assert program.stat().st_mode & 0o7777 == 0o6777
-    assert as_user(BOB, lambda: list(powers_of(program)))[:2] == [0, 0]
+    assert as_user(BOB, lambda: list(privileges_of(program)))[:2] == [0, 0]
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", MODIFICATIONS)
 def test_a_changed_program_loses_its_capabilities(pair: Cluster, program: Path, way: str) -> None:
     program.chmod(0o777)
     os.link(program, program.with_name("other-name"))
     os.setxattr(program, "security.capability", CAPABILITIES)
-    assert as_user(BOB, lambda: powers_of(program).capabilities)
+    assert as_user(BOB, lambda: privileges_of(program).capabilities)
     assert change_and_run(way, program, program) == [BOB.uid, BOB.gid, 0]
     assert "security.capability" not in os.listxattr(program)
 
@@ -211,18 +211,22 @@ def by_the_python_api(pair: Cluster, path: Path) -> None:
         file.write(b"x")
 
 
-@pytest.mark.parametrize("way", [*WAYS, "chown", "python"])
+@pytest.mark.parametrize("way", [*MODIFICATIONS, "chown", "python"])
 def test_a_change_by_root_removes_capabilities_too(pair: Cluster, program: Path, way: str) -> None:
-    ways = {**WAYS, "chown": lambda path: os.chown(path, 0, 0), "python": lambda path: by_the_python_api(pair, path)}
+    modifications = {
+        **MODIFICATIONS,
+        "chown": lambda path: os.chown(path, 0, 0),
+        "python": lambda path: by_the_python_api(pair, path),
+    }
     program.chmod(0o777)
     os.link(program, program.with_name("other-name"))
     os.setxattr(program, "security.capability", CAPABILITIES)
-    ways[way](program)
+    modifications[way](program)
     assert os.listxattr(program) == os.listxattr(there(pair, program)) == []
 
 
-def test_capabilities_go_with_the_write_and_not_with_the_close(pair: Cluster, program: Path) -> None:
-    """tar and cp set them before they close the file."""
+def test_capabilities_are_removed_by_the_write_and_not_by_the_close(pair: Cluster, program: Path) -> None:
+    """tar and cp set the capabilities after writing, but before they close the file."""
     os.setxattr(program, "security.capability", CAPABILITIES)
     with program.open("ab", buffering=0) as file:
         file.write(b"x")

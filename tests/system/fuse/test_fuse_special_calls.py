@@ -1,4 +1,4 @@
-"""Calls that programs seldom make: each beside a local file system, or with a promise of its own."""
+"""Rarely used system calls, compared with a local file system or checked against an explicit guarantee."""
 
 from __future__ import annotations
 
@@ -29,27 +29,31 @@ AT_FDCWD = -100
 NOREPLACE, EXCHANGE, WHITEOUT = 1, 2, 4
 
 
-def called(result: int) -> int:
-    """0, or the errno of a call through LIBC."""
+def errno_from(result: int) -> int:
+    """Return the errno of the LIBC call that returned `result`, or 0 if it succeeded."""
     return ctypes.get_errno() if result < 0 else 0
 
 
 @pytest.mark.parametrize("flags", [0, NOREPLACE, EXCHANGE, WHITEOUT, WHITEOUT | NOREPLACE, NOREPLACE | EXCHANGE, 8])
 @pytest.mark.parametrize("there", [False, True], ids=["free", "taken"])
-def test_rename_with_flags(cluster: Cluster, here: Path, flags: int, there: bool) -> None:
-    """As ext4: also what is left in place of a file, and what is refused."""
+def test_renameat2_flags_behave_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, there: bool) -> None:
+    """This includes the whiteout that replaces the old name, and the flags that ext4 refuses."""
     outcomes = []
     for folder in (cluster.home / f"local-{flags}-{there}", here / "d"):
         folder.mkdir()
         (folder / "a").write_text("a")
         if there:
             (folder / "b").write_text("b")
-        code = called(LIBC.renameat2(AT_FDCWD, bytes(folder / "a"), AT_FDCWD, bytes(folder / "b"), flags))
-        found = {}
+        code = errno_from(LIBC.renameat2(AT_FDCWD, bytes(folder / "a"), AT_FDCWD, bytes(folder / "b"), flags))
+        entries = {}
         for name in sorted(os.listdir(folder)):
-            kept = (folder / name).lstat()
-            found[name] = (kept.st_mode, kept.st_rdev, (folder / name).read_bytes() if stat.S_ISREG(kept.st_mode) else b"")
-        outcomes.append((code, found))
+            status = (folder / name).lstat()
+            entries[name] = (
+                status.st_mode,
+                status.st_rdev,
+                (folder / name).read_bytes() if stat.S_ISREG(status.st_mode) else b"",
+            )
+        outcomes.append((code, entries))
     assert outcomes[1] == outcomes[0]
     if flags & WHITEOUT and not outcomes[0][0]:
         assert outcomes[1][1]["a"] == (stat.S_IFCHR, 0, b"")
@@ -58,21 +62,21 @@ def test_rename_with_flags(cluster: Cluster, here: Path, flags: int, there: bool
 @pytest.mark.parametrize(
     "kind", [stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK, stat.S_IFDIR, stat.S_IFLNK]
 )
-def test_mknod_of_every_type(cluster: Cluster, here: Path, kind: int) -> None:
+def test_mknod_of_every_type_behaves_as_on_a_local_file_system(cluster: Cluster, here: Path, kind: int) -> None:
     outcomes = []
     for folder in (cluster.home, here):
         path = folder / f"node-{kind:o}"
         try:
             os.mknod(path, kind | 0o640, os.makedev(7, 300) if kind in (stat.S_IFCHR, stat.S_IFBLK) else 0)
-        except OSError as refused:
-            outcomes.append((refused.errno, 0, 0))
+        except OSError as error:
+            outcomes.append((error.errno, 0, 0))
         else:
-            made = path.lstat()
-            outcomes.append((0, made.st_mode, made.st_rdev))
+            status = path.lstat()
+            outcomes.append((0, status.st_mode, status.st_rdev))
     assert outcomes[0] == outcomes[1]
 
 
-def test_a_fifo_joins_two_processes(here: Path) -> None:
+def test_a_fifo_passes_data_between_two_processes(here: Path) -> None:
     fifo = here / "fifo"
     os.mkfifo(fifo)
     writer = subprocess.Popen(["sh", "-c", 'printf hello > "$0"', fifo])
@@ -80,7 +84,7 @@ def test_a_fifo_joins_two_processes(here: Path) -> None:
     assert writer.wait(DEADLINE_S) == 0
 
 
-def test_a_socket_joins_two_processes(here: Path) -> None:
+def test_a_unix_socket_passes_data(here: Path) -> None:
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(here / "s"))
         server.listen()
@@ -97,13 +101,13 @@ CAPABILITY = struct.pack("<IIIII", 0x02000001, 1 << 10, 0, 0, 0)  # VFS_CAP_REVI
 
 
 @pytest.mark.parametrize("change", ["write", "truncate", "chown", "chmod", "append-as-user"])
-def test_capabilities_fall_with_the_contents(cluster: Cluster, here: Path, change: str) -> None:
-    def cut(path: Path) -> None:
+def test_file_capabilities_are_cleared_as_on_a_local_file_system(cluster: Cluster, here: Path, change: str) -> None:
+    def truncate(path: Path) -> None:
         os.truncate(path, 2)
 
     acts: dict[str, Callable[[Path], object]] = {
         "write": lambda path: path.write_bytes(b"other"),
-        "truncate": cut,
+        "truncate": truncate,
         "chown": lambda path: os.chown(path, 1000, 1000),
         "chmod": lambda path: path.chmod(0o700),
         "append-as-user": lambda path: subprocess.run(["sh", "-c", f"echo x >> {path}"], check=True, user=1000, group=1000),
@@ -121,31 +125,31 @@ def test_capabilities_fall_with_the_contents(cluster: Cluster, here: Path, chang
     assert outcomes[0] == outcomes[1]
 
 
-def test_sizes_of_attributes(cluster: Cluster, here: Path) -> None:
-    """Probes with no room, and with too little."""
+def test_xattr_calls_handle_buffer_sizes_as_on_a_local_file_system(cluster: Cluster, here: Path) -> None:
+    """This includes size queries with an empty buffer, and buffers that are too small."""
     outcomes = []
     for folder in (cluster.home, here):
         file = bytes(folder / "xattrs")
         Path(os.fsdecode(file)).touch()
         os.setxattr(file, "user.a", b"12345")
         os.setxattr(file, "user.empty", b"")
-        found = []
+        results = []
         for name in (b"user.a", b"user.empty", b"user.none"):
             for size in (0, 1, 5, 100):
                 buffer = ctypes.create_string_buffer(100)
-                got = LIBC.getxattr(file, name, buffer, size)
-                found.append(got if got >= 0 else -ctypes.get_errno())
+                length = LIBC.getxattr(file, name, buffer, size)
+                results.append(length if length >= 0 else -ctypes.get_errno())
         for size in (0, 1, 5, 18, 100):
             buffer = ctypes.create_string_buffer(100)
-            got = LIBC.listxattr(file, buffer, size)
-            found.append(got if got >= 0 else -ctypes.get_errno())
+            length = LIBC.listxattr(file, buffer, size)
+            results.append(length if length >= 0 else -ctypes.get_errno())
         for flags in (1, 2):
-            found += [called(LIBC.setxattr(file, name, b"x", 1, flags)) for name in (b"user.a", b"user.new")]
-        outcomes.append(found)
+            results += [errno_from(LIBC.setxattr(file, name, b"x", 1, flags)) for name in (b"user.a", b"user.new")]
+        outcomes.append(results)
     assert outcomes[0] == outcomes[1]
 
 
-def test_trusted_attributes_are_named_to_root_only(here: Path) -> None:
+def test_trusted_xattrs_are_listed_only_for_root(here: Path) -> None:
     here.chmod(0o755)
     file = here / "f"
     file.touch()
@@ -155,7 +159,7 @@ def test_trusted_attributes_are_named_to_root_only(here: Path) -> None:
     assert as_user(User(1000, 1000), lambda: os.listxattr(file)) == ["user.shown"]
 
 
-def test_numbers_stay_when_the_kernel_has_forgotten(cluster: Cluster, here: Path) -> None:
+def test_inode_numbers_are_stable_across_cache_drops_and_mounts(cluster: Cluster, here: Path) -> None:
     (here / "d" / "e").mkdir(parents=True)
     (here / "d" / "f").touch()
     before = [path.stat().st_ino for path in (here, here / "d", here / "d" / "f", here / "d" / "e" / "..")]
@@ -188,8 +192,8 @@ def open_handle(mountpoint: Path, handle: FileHandle) -> int:
         os.close(root)
 
 
-def test_handles_outlive_caches_and_mounts(cluster: Cluster, here: Path) -> None:
-    """What an NFS server needs."""
+def test_file_handles_survive_cache_drops_and_remounts(cluster: Cluster, here: Path) -> None:
+    """An NFS server that exports the mount depends on this."""
     file = here / "f"
     file.write_bytes(b"contents")
     handle = handle_of(file)
@@ -215,7 +219,7 @@ def test_handles_outlive_caches_and_mounts(cluster: Cluster, here: Path) -> None
     wait_for(stale, "the handle of a removed file to be stale")
 
 
-def test_a_directory_is_read_on_from_where_one_was(here: Path) -> None:
+def test_seekdir_resumes_a_listing_at_the_position_from_telldir(here: Path) -> None:
     names = {f"{number:03}" for number in range(300)}
     for name in names:
         (here / name).touch()
@@ -223,26 +227,26 @@ def test_a_directory_is_read_on_from_where_one_was(here: Path) -> None:
     LIBC.readdir.restype = ctypes.c_void_p
     directory = ctypes.c_void_p(LIBC.fdopendir(os.open(here, os.O_RDONLY)))
 
-    def following() -> str | None:
+    def next_name() -> str | None:
         entry = LIBC.readdir(directory)
         return os.fsdecode(ctypes.string_at(entry + 19)) if entry else None
 
     LIBC.telldir.restype = ctypes.c_long
-    read: list[tuple[int, str]] = []
+    entries: list[tuple[int, str]] = []
     while True:
-        place = LIBC.telldir(directory)
-        name = following()
+        position = LIBC.telldir(directory)
+        name = next_name()
         if name is None:
             break
-        read.append((place, name))
-    assert {name for _, name in read} == names | {".", ".."}
-    for place, name in [read[0], read[1], read[2], read[150], read[-1], read[7]]:
-        LIBC.seekdir(directory, ctypes.c_long(place))
-        assert following() == name
+        entries.append((position, name))
+    assert {name for _, name in entries} == names | {".", ".."}
+    for position, name in [entries[0], entries[1], entries[2], entries[150], entries[-1], entries[7]]:
+        LIBC.seekdir(directory, ctypes.c_long(position))
+        assert next_name() == name
     LIBC.closedir(directory)
 
 
-def test_syncing_and_polling(here: Path) -> None:
+def test_directories_can_be_synced_and_files_can_be_polled(here: Path) -> None:
     fd = os.open(here, os.O_RDONLY)
     os.fsync(fd)
     os.fdatasync(fd)
@@ -258,15 +262,15 @@ def test_syncing_and_polling(here: Path) -> None:
             assert epoll.poll(1) == [(file.fileno(), select.EPOLLIN | select.EPOLLOUT)]
 
 
-def test_inotify_tells_of_local_changes(here: Path) -> None:
+def test_inotify_reports_local_changes(here: Path) -> None:
     fd = LIBC.inotify_init1(os.O_CLOEXEC)
     assert LIBC.inotify_add_watch(fd, bytes(here), 0xFFF) > 0
-    ended = threading.Timer(10, os.close, (fd,))
+    watchdog = threading.Timer(10, os.close, (fd,))
     (here / "f").write_bytes(b"x")
     (here / "f").rename(here / "g")
     (here / "g").unlink()
     seen: set[int] = set()
-    ended.start()
+    watchdog.start()
     try:
         while 0x200 not in seen:
             events = os.read(fd, 4096)
@@ -275,14 +279,14 @@ def test_inotify_tells_of_local_changes(here: Path) -> None:
                 seen.add(mask & 0xFFF)
                 events = events[16 + length :]
     finally:
-        ended.cancel()
+        watchdog.cancel()
         os.close(fd)
     assert {0x100, 0x2, 0x8, 0x40, 0x80, 0x200} <= seen  # created, modified, closed, moved from and to, deleted
 
 
 EDGES = [-(1 << 63), -1, 1 << 31, 1 << 32, 1 << 46, 1 << 57, 1 << 62, (1 << 63) - 4096, (1 << 63) - 1]
-#: Calls with one number, of a file of 9 bytes.
-NUMBERED: dict[str, Callable[[int, int], object]] = {
+#: Calls that take one numeric argument. They are made on a file of 9 bytes.
+NUMERIC_CALLS: dict[str, Callable[[int, int], object]] = {
     "seek-data": lambda fd, n: os.lseek(fd, n, os.SEEK_DATA),
     "seek-hole": lambda fd, n: os.lseek(fd, n, os.SEEK_HOLE),
     "read": lambda fd, n: os.pread(fd, 10, n),
@@ -299,18 +303,18 @@ NUMBERED: dict[str, Callable[[int, int], object]] = {
 }
 
 
-@pytest.mark.parametrize("call", NUMBERED)
-def test_no_number_is_an_io_error(here: Path, call: str) -> None:
-    """A number that fits nowhere is refused by its errno, which is the caller's to read."""
-    found = {}
+@pytest.mark.parametrize("call", NUMERIC_CALLS)
+def test_extreme_numeric_arguments_never_cause_eio(here: Path, call: str) -> None:
+    """An out-of-range number must be refused with an errno that tells the caller what is wrong."""
+    errnos = {}
     for number in EDGES:
         file = here / f"{call}{number}"
         file.write_bytes(b"contents\n")
         fd = os.open(file, os.O_RDWR)
         try:
-            NUMBERED[call](fd, number)
-        except OSError as refused:
-            found[number] = refused.errno
+            NUMERIC_CALLS[call](fd, number)
+        except OSError as error:
+            errnos[number] = error.errno
         finally:
             os.close(fd)
-    assert set(found.values()) <= {errno.EINVAL, errno.EFBIG, errno.ENXIO, errno.EOVERFLOW, errno.ENOSPC}, found
+    assert set(errnos.values()) <= {errno.EINVAL, errno.EFBIG, errno.ENXIO, errno.EOVERFLOW, errno.ENOSPC}, errnos

@@ -1,6 +1,6 @@
-"""Mounts on names of a volume stay mounted for as long as the names exist (fuseclient/kernel/dentries.py).
+"""Submounts on paths of a volume stay mounted for as long as those paths exist (fuseclient/kernel/dentries.py).
 
-The kernel detaches them without a word when it drops a name, and their programs then write into the volume underneath.
+The kernel silently detaches a submount when it drops the cached name, and programs then write into the volume underneath.
 """
 
 from __future__ import annotations
@@ -42,12 +42,15 @@ echo ready; read
 
 @contextlib.contextmanager
 def submounts(top: Path) -> Iterator[Callable[[], None]]:
-    """A tmpfs, a bind mount on a file, and an overlayfs with its upper directory in `top`. Yields the check."""
+    """Mount a tmpfs, a bind mount on a file, and an overlayfs with its upper directory in `top`.
+
+    Yield a function that asserts that all three still work.
+    """
     for name in ("deep/scratch", "up", "work"):
         (top / name).mkdir(parents=True)
     (top / "secret").touch()
-    words = ["unshare", "--mount", "bash", "-ec", SCRIPT]
-    with subprocess.Popen(words, cwd=top, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as pod:
+    argv = ["unshare", "--mount", "bash", "-ec", SCRIPT]
+    with subprocess.Popen(argv, cwd=top, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as pod:
         assert pod.stdout.readline() == b"ready\n"
         inside = Path(f"/proc/{pod.pid}/root{top}")
 
@@ -60,26 +63,28 @@ def submounts(top: Path) -> Iterator[Callable[[], None]]:
         yield check
 
 
-def lease(cluster: Cluster, directory: Path) -> None:
-    """The cluster's own mount works alone in the directory, until it has the lease."""
+def acquire_lease(cluster: Cluster, directory: Path) -> None:
+    """Create files in the directory through the cluster's default mount, until that mount has the exclusive lease."""
     numbers = iter(range(100_000))
 
-    def works() -> bool:
+    def create_and_check() -> bool:
         for _ in range(20):
             (directory / f"new{next(numbers)}").touch()
         return DURABILITY != "async" or cluster.holder(directory) is not None
 
-    wait_for(works, "an exclusive lease")
+    wait_for(create_and_check, "an exclusive lease")
 
 
 @pytest.mark.parametrize("options", [(), ("--entry-cache", "1h"), ("--driver", "pyfuse3")], ids=["default", "long", "pyfuse3"])
-def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, here: Path, options: tuple[str, ...]) -> None:
+def test_submounts_survive_leases_deleted_snapshots_and_reconnects(
+    cluster: Cluster, here: Path, options: tuple[str, ...]
+) -> None:
     top = cluster.mount("pod", *options) / here.name
     (here / "other").mkdir()
     with submounts(top) as check:
         for directory in ("other", "deep", "."):
             os.listdir(top / directory)
-            lease(cluster, here / directory)
+            acquire_lease(cluster, here / directory)
             check()
         keelfs("snapshot", "create", here, "gone")
         os.listdir(top / ".snapshots/gone")
@@ -92,7 +97,7 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
 
 
 @pytest.mark.skipif([*map(int, re.findall(r"\d+", os.uname().release))] < [6, 18], reason="pruning needs Linux 6.18")
-def test_they_outlast_the_pruning_of_inodes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submounts_survive_the_pruning_of_inodes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
     top = cluster.mount("pruned") / here.name
     with submounts(top) as check, open(top / "open", "wb") as file:
@@ -106,13 +111,15 @@ def test_they_outlast_the_pruning_of_inodes(cluster: Cluster, here: Path, monkey
     cluster.unmount("pruned")
 
 
-def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submounts_survive_a_paused_mount_and_a_flood_of_changes(
+    cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
     top = cluster.mount("paused") / here.name
     with submounts(top) as check:
-        cluster.mounts["paused"].tell(signal.SIGSTOP)
+        cluster.mounts["paused"].send_signal(signal.SIGSTOP)
         let_pass(2 * TRUSTED_S, "the lease on the caches lapses")
-        cluster.mounts["paused"].tell(signal.SIGCONT)
+        cluster.mounts["paused"].send_signal(signal.SIGCONT)
         check()
         for number in range(1300):  # this driver queues only cached names, so there is no limit to exceed
             (here / f"{number}").touch()
@@ -123,47 +130,52 @@ def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Pat
 
 
 @pytest.mark.parametrize("words", [("rmdir", "deep"), ("mv", "-T", "up", "deep")], ids=["rmdir", "rename"])
-def test_they_outlast_a_change_whose_caller_is_killed(cluster: Cluster, here: Path, words: tuple[str, ...]) -> None:
-    """The caller got EINTR, so the kernel dropped the names, though the change then failed."""
+def test_submounts_survive_a_change_whose_caller_is_killed(cluster: Cluster, here: Path, words: tuple[str, ...]) -> None:
+    """Regression: the caller got EINTR, so the kernel dropped the names, although the change then failed."""
     top = cluster.mount(words[0], "--entry-cache", "1h", "--attr-cache", "1h") / here.name
     with submounts(top) as check:
         for name in ("deep", "up", "."):
             os.listdir(here / name)  # ends the leases, under which the mount would answer by itself
         for name in ("deep", "up"):
             (top / name).stat()
-        cluster.server.tell(signal.SIGSTOP)
+        cluster.server.send_signal(signal.SIGSTOP)
         try:
             with subprocess.Popen(words, cwd=top) as caller:
                 wait_for(lambda: "request_wait" in Path(f"/proc/{caller.pid}/wchan").read_text(), "the waiting call")
                 let_pass(0.2, "the call may have been one that the mount answers itself")
                 caller.kill()
         finally:
-            cluster.server.tell(signal.SIGCONT)
+            cluster.server.send_signal(signal.SIGCONT)
         check()
     cluster.unmount(words[0])
 
 
-def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
-    held = Held(cluster, "held")
-    with mounted(held), submounts(held.path / here.name) as check:
-        held.crash()
+def test_submounts_survive_a_takeover(cluster: Cluster, here: Path) -> None:
+    held_mount = Held(cluster, "held")
+    with mounted(held_mount), submounts(held_mount.path / here.name) as check:
+        held_mount.crash()
         check()
 
 
 @pytest.mark.parametrize("reach", ["lookup", "listing"])
 @pytest.mark.parametrize("fault", ["reconnect", "takeover"])
-def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here: Path, fault: str, reach: str) -> None:
-    """The kernel keeps its names and inodes for the sake of submounts. Under a new name, it went on using the cached ACL."""
+def test_a_cached_inode_has_no_stale_acl_after_a_reconnect_or_takeover(
+    cluster: Cluster, here: Path, fault: str, reach: str
+) -> None:
+    """Regression: the kernel kept using an inode's cached ACL when it reached the inode under a new name.
+
+    The kernel keeps its names and inodes across these faults, so that submounts survive.
+    """
     entries = [(acl.USER_OBJ, 6), (acl.USER, 4, 2000), (acl.GROUP_OBJ, 0), (acl.MASK, 4), (acl.OTHER, 0)]
     here.chmod(0o755)
     (here / "old").touch()
     os.setxattr(here / "old", acl.ACCESS, acl.encode(tuple(acl.AclEntry(*entry) for entry in entries)))
-    held = Held(cluster, "acl")
-    with mounted(held):
-        top = held.path / here.name
+    held_mount = Held(cluster, "acl")
+    with mounted(held_mount):
+        top = held_mount.path / here.name
         assert os.getxattr(top / "old", acl.ACCESS)
         if fault == "takeover":
-            held.crash()
+            held_mount.crash()
         else:
             cluster.server.kill()
             cluster.server.start()
@@ -182,7 +194,7 @@ def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here:
         assert not refusal_to(User(2000, 2000), partial(os.chmod, top / "new", 0o600)), "the lookup has brought the new owner"
 
 
-def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Cluster) -> None:
+def test_submounts_survive_failing_lookups_while_the_grant_is_revoked(cluster: Cluster) -> None:
     team = Team(cluster, "revoked")
     top = cluster.mount("revoked", "--token-file", team.token, "--attr-cache", "1h", url=team.url)
     with submounts(top) as check:
@@ -196,7 +208,7 @@ def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Clus
 
 
 def test_two_mounts_that_change_each_others_names_do_not_wait_for_each_other(cluster: Cluster, here: Path) -> None:
-    """Each change holds the directory's lock in its kernel, which an expiry of a name needs. So no name may stay cached."""
+    """Each change holds the directory's lock in its kernel, and expiring a name needs that lock. So no name may stay cached."""
     there = cluster.mount("second") / here.name
 
     def replace(top: Path) -> None:
@@ -211,8 +223,8 @@ def test_two_mounts_that_change_each_others_names_do_not_wait_for_each_other(clu
     cluster.unmount("second")
 
 
-def test_they_outlast_a_rename_to_the_former_name_of_a_moved_directory(cluster: Cluster, here: Path) -> None:
-    """The drop of the former name waited for the rename's lock, and then hit the directory that had just got the name."""
+def test_submounts_survive_a_rename_to_the_former_name_of_a_moved_directory(cluster: Cluster, here: Path) -> None:
+    """Regression: the invalidation of the former name waited for the rename's lock, and then hit the renamed directory."""
     for name in ("first/name", "first/new", "second"):
         (here / name).mkdir(parents=True)
     top = cluster.mount("renaming") / here.name

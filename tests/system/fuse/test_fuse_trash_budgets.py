@@ -33,19 +33,19 @@ def cluster(module_home: Path) -> Iterator[Cluster]:
         keelfs("fsck", running.url)
 
 
-def told(*arguments: object) -> Any:
+def keelfs_json(*arguments: object) -> Any:
     return json.loads(keelfs(*arguments, "--json").stdout)
 
 
 def in_trash(top: Path, prefix: str) -> list[str]:
-    with contextlib.suppress(FileNotFoundError):  # an owner's directory goes with its last entry
-        names = [one.name.split("-", 2)[2] for one in (top / ".trash").glob("*/*/*")]
+    with contextlib.suppress(FileNotFoundError):  # an owner's directory is removed together with its last entry
+        names = [path.name.split("-", 2)[2] for path in (top / ".trash").glob("*/*/*")]
         return sorted(name for name in names if name.startswith(prefix))
     return ["?"]
 
 
 @pytest.mark.full
-def test_rotating_checkpoints_stay_within_the_budget_and_spare_other_trash(cluster: Cluster) -> None:
+def test_rotating_checkpoints_stay_within_the_budget_and_evict_no_other_trash(cluster: Cluster) -> None:
     top = cluster.mountpoint
     (top / "bystander").write_bytes(bytes(MIB))
     (top / "bystander").unlink()
@@ -56,14 +56,14 @@ def test_rotating_checkpoints_stay_within_the_budget_and_spare_other_trash(clust
         if number > 1:
             (top / "run" / f"ckpt{number - 2:02}").unlink()
     wait_for(lambda: in_trash(top, "ckpt") == ["ckpt07", "ckpt08", "ckpt09"], "the oldest to be evicted")
-    shown = told("quota", "set", top / "run", "--trash-bytes", "1MiB")["trash"]
-    assert shown["bytes_max"] == MIB
+    trash_budget = keelfs_json("quota", "set", top / "run", "--trash-bytes", "1MiB")["trash"]
+    assert trash_budget["bytes_max"] == MIB
     wait_for(lambda: in_trash(top, "ckpt") == ["ckpt09"], "the lower budget to apply")
     assert in_trash(top, "bystander") == ["bystander"]
 
 
 @pytest.mark.full
-def test_a_removed_open_file_has_no_links_and_outlasts_its_eviction(cluster: Cluster) -> None:
+def test_a_removed_open_file_has_no_links_and_stays_readable_after_eviction(cluster: Cluster) -> None:
     top, other = cluster.mountpoint, cluster.mount("other")
     (top / "held").mkdir()
     keelfs("quota", "set", top / "held", "--bytes", "1MiB")
@@ -71,7 +71,7 @@ def test_a_removed_open_file_has_no_links_and_outlasts_its_eviction(cluster: Clu
     (top / "held/open").write_bytes(data)
     with (top / "held/open").open("rb") as here, (other / "held/open").open("rb") as there:
         (top / "held/open").unlink()
-        assert [os.fstat(one.fileno()).st_nlink for one in (here, there)] == [0, 0]
+        assert [os.fstat(file.fileno()).st_nlink for file in (here, there)] == [0, 0]
         assert errno_of(lambda: name_file(here.fileno(), top / "again")) == errno.ENOENT
         (top / "held/next").write_bytes(bytes(MIB))
         (top / "held/next").unlink()
@@ -87,8 +87,8 @@ def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> Non
         os.chown(top / path, ALICE.uid, ALICE.gid)
     keelfs("quota", "set", top, "--user", ALICE.uid, "--bytes", "1MiB")
     keelfs("file", "remove", top / "tree")
-    held = told("quota", "get", top, "--user", ALICE.uid)
-    assert (held["inodes_used"], held["trash"]["bytes_used"]) == (0, MIB)
+    quota = keelfs_json("quota", "get", top, "--user", ALICE.uid)
+    assert (quota["inodes_used"], quota["trash"]["bytes_used"]) == (0, MIB)
     keelfs("trash", "restore", top, "tree")
     assert (top / "tree/sub/hers").stat().st_nlink == 1
 
@@ -110,7 +110,7 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
         env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
     listed = json.loads(keelfs("trash", "list", top, "--json", env=env).stdout)
-    assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
+    assert {entry["path"] for entry in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
     keelfs("trash", "restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 
@@ -118,11 +118,11 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
 @pytest.mark.full
 def test_a_full_volume_empties_its_trash_and_refuses_no_write(cluster: Cluster) -> None:
     top = cluster.mountpoint
-    about = os.statvfs(top)
-    capacity = (about.f_blocks - about.f_bfree) * about.f_frsize + 4 * MIB
+    space = os.statvfs(top)
+    capacity = (space.f_blocks - space.f_bfree) * space.f_frsize + 4 * MIB
     keelfs("volume", "set", cluster.url, "--capacity", capacity)
     for number in range(8):
-        wait_for(lambda: os.statvfs(top).f_bavail * about.f_frsize == 4 * MIB, "df to leave out the trash")
+        wait_for(lambda: os.statvfs(top).f_bavail * space.f_frsize == 4 * MIB, "df to leave out the trash")
         (top / f"full{number}").write_bytes(bytes(4 * MIB))
         (top / f"full{number}").unlink()
     wait_for(lambda: in_trash(top, "") == ["full7"], "all older files to be evicted")

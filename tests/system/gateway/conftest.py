@@ -21,9 +21,9 @@ _NUMBERS = itertools.count(1)
 def keys(scratch: Path) -> Iterator[Keys]:
     with Cluster(Path(tempfile.mkdtemp(dir=scratch))) as cluster:
         (cluster.start_mounted() / "team").mkdir()
-        made = Keys(cluster)
-        made.grant("team", "team")
-        yield made
+        access_keys = Keys(cluster)
+        access_keys.grant("team", "team")
+        yield access_keys
 
 
 @pytest.fixture(scope="session")
@@ -50,9 +50,9 @@ def s3(gateway: Gateway) -> Any:
 @pytest.fixture
 def folder(keys: Keys) -> Path:
     """A new bucket, on the mount."""
-    made = keys.cluster.mountpoint / "team" / f"bucket-{next(_NUMBERS)}"
-    made.mkdir()
-    return made
+    path = keys.cluster.mountpoint / "team" / f"bucket-{next(_NUMBERS)}"
+    path.mkdir()
+    return path
 
 
 @pytest.fixture

@@ -19,20 +19,22 @@ def status(gateway: Gateway, key: str, path: str = "/") -> int:
 
 
 def client_of(gateway: Gateway, key: str) -> Any:
-    """Waits until the gateway has read the key."""
+    """Wait until the gateway has loaded the access key, and return an S3 client that uses it."""
     wait_for(lambda: status(gateway, key) == 200, f"the key {key}", every_s=0.05)
     return gateway.client(key)
 
 
-def test_the_modes_of_tokens(gateway: Gateway, keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
+def test_the_gateway_enforces_read_only_and_append_only_tokens(
+    gateway: Gateway, keys: Keys, s3: Any, folder: Path, bucket: str
+) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     for mode in ("read-only", "append-only"):
         token = keys.cluster.home / f"{mode}.token"
         keys.cluster.keelfs("token", "create", f"{keys.cluster.url}/team/{bucket}", "--mode", mode, "--out", token)
         keys.add(mode, directory=f"team/{bucket}", token_file=token.name, bucket="only")
-    reader, adder = client_of(gateway, "read-only"), client_of(gateway, "append-only")
-    for client in (reader, adder):
-        assert [one["Name"] for one in client.list_buckets()["Buckets"]] == ["only"]
+    reader, appender = client_of(gateway, "read-only"), client_of(gateway, "append-only")
+    for client in (reader, appender):
+        assert [entry["Name"] for entry in client.list_buckets()["Buckets"]] == ["only"]
         assert client.get_object(Bucket="only", Key="k")["Body"].read() == b"old"
         for call in (client.put_object, client.delete_object):
             with refused("AccessDenied"):
@@ -41,16 +43,18 @@ def test_the_modes_of_tokens(gateway: Gateway, keys: Keys, s3: Any, folder: Path
             keys_of(client, bucket)
     with refused("AccessDenied"):
         reader.put_object(Bucket="only", Key="new")
-    etag = adder.put_object(Bucket="only", Key="logs/one", Body=b"one")["ETag"]
+    etag = appender.put_object(Bucket="only", Key="logs/one", Body=b"one")["ETag"]
     assert s3.head_object(Bucket=bucket, Key="logs/one")["ETag"] == etag
-    ready = upload_parts(adder, "only", "logs/two", data := os.urandom(1_100_000))
+    upload = upload_parts(appender, "only", "logs/two", data := os.urandom(1_100_000))
     with refused("NoSuchUpload"):
-        s3.complete_multipart_upload(**ready | {"Bucket": bucket})
-    adder.complete_multipart_upload(**ready)
+        s3.complete_multipart_upload(**upload | {"Bucket": bucket})
+    appender.complete_multipart_upload(**upload)
     assert (everything_in(folder), (folder / "logs/two").read_bytes()) == (["k", "logs", "logs/one", "logs/two"], data)
 
 
-def test_a_grant_gives_its_user_and_its_revocation_ends_access(gateway: Gateway, keys: Keys, folder: Path, bucket: str) -> None:
+def test_a_key_acts_as_the_user_of_its_grant_until_the_grant_is_revoked(
+    gateway: Gateway, keys: Keys, folder: Path, bucket: str
+) -> None:
     os.chown(folder, 2000, 2000)
     (folder / "private").touch(0o600)
     keys.grant("guest", f"team/{bucket}", "--as", "2000:2000", bucket="mine")
@@ -70,27 +74,27 @@ def test_a_grant_gives_its_user_and_its_revocation_ends_access(gateway: Gateway,
     assert status(gateway, "team") == 200
 
 
-def test_the_gateway_follows_its_file_of_keys(gateway: Gateway, keys: Keys, bucket: str) -> None:
+def test_the_gateway_reloads_its_key_file_unless_it_is_invalid(gateway: Gateway, keys: Keys, bucket: str) -> None:
     for name in ("rotated", "removed"):
         keys.add(name, **keys.tables["team"])
     client_of(gateway, "removed")
-    ready = upload_parts(client_of(gateway, "rotated"), bucket, "k", b"part")
+    upload = upload_parts(client_of(gateway, "rotated"), bucket, "k", b"part")
     keys.path.write_text(f'[team]\nsecret = "{SECRET}')
     wait_for(lambda: "keeps its old access keys" in gateway.process.log.read_text(), "a complaint", every_s=0.05)
     assert status(gateway, "removed") == 200
     del keys.tables["removed"]
     keys.add("rotated", **keys.tables["team"] | {"secret": "the-next-secret-of-this-key"})
     wait_for(lambda: status(gateway, "removed") == status(gateway, "rotated") == 403, "the change", every_s=0.05)
-    gateway.client("rotated", "the-next-secret-of-this-key").complete_multipart_upload(**ready)
+    gateway.client("rotated", "the-next-secret-of-this-key").complete_multipart_upload(**upload)
 
 
-def test_a_gateway_that_cannot_work_says_why(keys: Keys, gateway: Gateway) -> None:
-    own = Keys(keys.cluster, "own.toml")
-    own.add("own")
-    for code, message, words in (
+def test_a_gateway_that_cannot_start_reports_the_reason(keys: Keys, gateway: Gateway) -> None:
+    own_keys = Keys(keys.cluster, "own.toml")
+    own_keys.add("own")
+    for code, message, arguments in (
         (2, "give --https-cert and --https-key, or --plain-http", (keys.cluster.url, "--listen", "0.0.0.0:7440")),
         (1, "choose another address with --listen", (keys.cluster.url, "--listen", f"127.0.0.1:{gateway.port}")),
         (10, "missing", (keys.cluster.url_of("missing"), "--listen", f"127.0.0.2:{gateway.port}")),
     ):
-        done = keys.cluster.keelfs("gateway", "s3", *words, "--keys", own.path, check=False)
-        assert (done.returncode, message in done.stderr) == (code, True), done.stderr
+        process = keys.cluster.keelfs("gateway", "s3", *arguments, "--keys", own_keys.path, check=False)
+        assert (process.returncode, message in process.stderr) == (code, True), process.stderr

@@ -1,4 +1,4 @@
-"""A gateway that is killed leaves nothing."""
+"""A gateway that is killed leaves no partial files or objects behind."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.needs("fuse")
 
 
 @pytest.mark.full
-def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) -> None:
+def test_a_gateway_killed_during_a_multipart_upload_leaves_nothing_behind(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--trash-days", 1)
         top = cluster.mount("mnt")
@@ -37,28 +37,28 @@ def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) 
         keys = Keys(cluster)
         keys.grant("team", "team")
 
-        def used() -> tuple[int, int]:
+        def usage() -> tuple[int, int]:
             volume = json.loads(cluster.keelfs("volume", "show", cluster.url, "--json").stdout)
             return volume["bytes_used"] + volume["trash_bytes"], volume["inodes_used"] + volume["trash_inodes"]
 
         assert everything_in(top) == (names := ["team", "team/bucket", "team/bucket/old"])
         cluster.keelfs("quota", "set", top / "team", "--bytes", "1GiB")
-        before = used()
+        before = usage()
         with Gateway(keys) as gateway:
             s3 = gateway.client()
-            ready = upload_parts(s3, "bucket", "new/directory/k", os.urandom(PART))
+            upload = upload_parts(s3, "bucket", "new/directory/k", os.urandom(PART))
             upload_parts(s3, "bucket", "old", os.urandom(100_000))
-            stored = len(cluster.objects("*_*"))
-            path, part = f"/bucket/new/directory/k?partNumber=2&uploadId={ready['UploadId']}", os.urandom(2 * PART)
+            object_count = len(cluster.objects("*_*"))
+            path, part = f"/bucket/new/directory/k?partNumber=2&uploadId={upload['UploadId']}", os.urandom(2 * PART)
             with gateway.begin("PUT", path, gateway.signed("PUT", path, part), part[:-1]):
-                wait_for(lambda: len(cluster.objects("*_*")) > stored >= 3, "a block that is not committed", every_s=0.05)
-                assert used() > before
+                wait_for(lambda: len(cluster.objects("*_*")) > object_count >= 3, "a block that is not committed", every_s=0.05)
+                assert usage() > before
                 gateway.process.kill()
             assert (everything_in(top), (top / "team/bucket/old").read_bytes()) == (names, b"old")
             gateway.process.start()
             with refused("NoSuchUpload"):
-                gateway.client().complete_multipart_upload(**ready)
-        wait_for(lambda: used() == before, "the end of the killed gateway's session", every_s=1)
+                gateway.client().complete_multipart_upload(**upload)
+        wait_for(lambda: usage() == before, "the end of the killed gateway's session", every_s=1)
         wait_for(
             lambda: cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s") and not cluster.objects("*_*"),
             "no objects",
@@ -68,10 +68,10 @@ def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) 
         assert json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)["findings"] == []
 
 
-async def test_link_and_rename_leave_together_during_other_uploads_and_listings_sweep_hidden_names(
+async def test_publish_sends_link_and_rename_together_and_listings_sweep_staged_names(
     keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A plain rename looks its source up first if any file has unstored data."""
+    """Another upload is in progress, because a plain rename first looks up its source if any file has uncommitted data."""
     for name in ("k", STAGED.decode() + "left"):
         (folder / name).touch()
     client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
@@ -79,13 +79,13 @@ async def test_link_and_rename_leave_together_during_other_uploads_and_listings_
         tree, sent, change = tree_module.Tree(client), list[str](), client.meta.change
         top = await tree.find(())
 
-        def note(request: pb.Request) -> Any:
+        def recording_change(request: pb.Request) -> Any:
             sent.append(request.WhichOneof("op"))
             if sent[-1] == "link":
                 asyncio.get_running_loop().call_soon(sent.append, "next turn of the loop")
             return change(request)
 
-        monkeypatch.setattr(client.meta, "change", note)
+        monkeypatch.setattr(client.meta, "change", recording_change)
         with await tree.unnamed(top) as other, await tree.unnamed(top) as file:
             await other.append(b"not stored yet")
             await tree.publish(file, top, b"k", always)
@@ -98,12 +98,12 @@ async def test_link_and_rename_leave_together_during_other_uploads_and_listings_
 
 
 @pytest.mark.parametrize(("name", "after"), [("copied", "publish"), ("new", "publish"), ("z", "remove")])
-async def test_a_move_across_a_junction_keeps_what_is_written_meanwhile(
+async def test_a_move_across_a_junction_loses_no_concurrent_write(
     keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, after: str
 ) -> None:
     (folder / "d").mkdir()
-    for one in ("a", "copied", "z"):
-        (folder / "d" / one).write_text("old")
+    for file_name in ("a", "copied", "z"):
+        (folder / "d" / file_name).write_text("old")
     step = getattr(changes, after)
 
     async def step_and_write(*arguments: Any, **options: Any) -> None:

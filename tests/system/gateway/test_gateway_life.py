@@ -1,4 +1,4 @@
-"""The gateway with other features, and with many keys."""
+"""The gateway in combination with encryption, failover and mirrors, and with many or large objects."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 
 @contextlib.contextmanager
 def presigned(home: Path, count: int = 1, *options: object, **variables: str) -> Iterator[Cluster]:
-    """Only the servers have the keys of the store, and these variables."""
+    """Run a cluster whose clients use presigned URLs. Only the servers get the store's credentials and `variables`."""
     with (
         StrictS3().running() as store,
         Cluster(home, count, env=CREDENTIALS, store=f"s3://data?endpoint=http://127.0.0.1:{store.port}") as cluster,
@@ -38,7 +38,7 @@ def presigned(home: Path, count: int = 1, *options: object, **variables: str) ->
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of_its_session(home: Path) -> None:
+def test_an_encrypted_upload_survives_a_failover_but_not_session_expiry(home: Path) -> None:
     (key := home / "key").write_text(os.urandom(32).hex())
     key.chmod(0o600)
     with presigned(home, 3, "--key-file", key, "--compression", "lz4", KEELFS_KEY_FILE=str(key)) as cluster:
@@ -47,18 +47,21 @@ def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of
         keys.grant("team", "team")
         with Gateway(keys, "s3", "--key-file", key) as gateway:
             s3 = gateway.client()
-            kept, lost = upload_parts(s3, "bucket", "kept", *parts), upload_parts(s3, "bucket", "lost", b"part")
+            surviving_upload, expired_upload = (
+                upload_parts(s3, "bucket", "kept", *parts),
+                upload_parts(s3, "bucket", "lost", b"part"),
+            )
             cluster.kill(cluster.leader())
-            s3.complete_multipart_upload(**kept)
+            s3.complete_multipart_upload(**surviving_upload)
             assert (folder / "kept").read_bytes() == b"".join(parts)
             name, leader = f"(process {gateway.process.pid})", cluster.place(cluster.leader()).listen
             assert name in cluster.keelfs("status", leader, "--json").stdout
-            gateway.process.tell(signal.SIGSTOP)
+            gateway.process.send_signal(signal.SIGSTOP)
             wait_for(lambda: name not in cluster.keelfs("status", leader, "--json").stdout, "its end", every_s=1)
-            gateway.process.tell(signal.SIGCONT)
+            gateway.process.send_signal(signal.SIGCONT)
             wait_for(lambda: gateway.raw("PUT", "/bucket/new", b"new")[0] == 200, "a new session", every_s=0.2)
             with refused("NoSuchUpload"):
-                s3.complete_multipart_upload(**lost)
+                s3.complete_multipart_upload(**expired_upload)
             assert everything_in(folder) == ["kept", "new"]
 
 
@@ -69,27 +72,27 @@ def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Pat
     with keys.cluster.mirror("away") as mirror:
         mirror.server.start()
         wait_for(lambda: "follows" in mirror.keelfs("mirror", "status", mirror.address).stdout, "the copy", every_s=0.3)
-        own = Keys(mirror)
-        own.add("team", **keys.tables["team"])
-        with Gateway(own) as gateway:
-            away = gateway.client()
+        mirror_keys = Keys(mirror)
+        mirror_keys.add("team", **keys.tables["team"])
+        with Gateway(mirror_keys) as gateway:
+            mirror_s3 = gateway.client()
             newer = s3.put_object(Bucket=bucket, Key="k", Body=b"two", IfMatch=etag)["ETag"]
             with refused("PreconditionFailed"):
-                away.put_object(Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
-            newest = away.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)["ETag"]
-            assert [one["ETag"] for one in away.list_objects_v2(Bucket=bucket)["Contents"]] == [newest]
+                mirror_s3.put_object(Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
+            newest = mirror_s3.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)["ETag"]
+            assert [entry["ETag"] for entry in mirror_s3.list_objects_v2(Bucket=bucket)["Contents"]] == [newest]
         mirror_id = mirror.status()["cluster_id"]
     keys.cluster.keelfs("mirror", "forget", mirror_id, keys.cluster.address)  # or the shared cluster would delete nothing more
     assert (folder / "k").read_bytes() == b"three"
 
 
 async def _fill(url: str, count: int) -> None:
-    """With empty files, in no order."""
+    """Create `count` empty files in the root, in a scrambled order."""
     meta = await connect(url)
     for first in range(0, count, 1000):
         names = (b"%07d" % (number * 7919 % count) for number in range(first, first + 1000))
-        made = (pb.MkNod(parent=meta.root, name=name, mode=0o100644, cred=pb.Cred(skip_checks=True)) for name in names)
-        await asyncio.gather(*(meta.change(pb.Request(mknod=one)) for one in made))
+        creations = (pb.MkNod(parent=meta.root, name=name, mode=0o100644, cred=pb.Cred(skip_checks=True)) for name in names)
+        await asyncio.gather(*(meta.change(pb.Request(mknod=mknod)) for mknod in creations))
     await meta.close()
 
 
@@ -99,7 +102,7 @@ def _peak_mib(pid: int) -> int:
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_pages_of_keys_in_a_directory_that_is_being_written_to(home: Path) -> None:
+def test_a_paginated_listing_is_complete_while_the_directory_is_written_to(home: Path) -> None:
     """bench/listings.py measures a million keys."""
     count = 10_000
     with Cluster(home) as cluster:
@@ -108,14 +111,14 @@ def test_pages_of_keys_in_a_directory_that_is_being_written_to(home: Path) -> No
         keys.add("team", bucket="all")
         asyncio.run(_fill(cluster.url, count))
         with Gateway(keys) as gateway:
-            found, token = 0, [b""]
+            listed_count, token = 0, [b""]
             while token:
                 page = gateway.raw("GET", f"/all?list-type=2&continuation-token={quote(token[0])}")[1]
                 names, token = re.findall(rb"<Key>(.*?)<", page), re.findall(rb"<NextContinuationToken>(.*?)<", page)
-                assert names == [b"%07d" % number for number in range(found, found + 1000)]
-                found += 1000
-                assert gateway.raw("PUT", f"/all/-{found}")[0] == 200
-    assert found == count
+                assert names == [b"%07d" % number for number in range(listed_count, listed_count + 1000)]
+                listed_count += 1000
+                assert gateway.raw("PUT", f"/all/-{listed_count}")[0] == 200
+    assert listed_count == count
 
 
 @pytest.mark.full

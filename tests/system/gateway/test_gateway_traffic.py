@@ -47,15 +47,21 @@ def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: 
         assert gateway.send("INVENTED", "/", {})[0] == 403
         s3.get_object(Bucket=bucket, Key="huge")["Body"].close()
         wait_for(lambda: log.read_bytes().count(b"\n") == 6, "the end of the download")
-        found = scrape_at(address)
-    assert found.rows() == documented("Every process", "A gateway")
-    counts = {tuple(one.labels.values()): one.value for one in found.samples if one.name == "keelfs_gateway_requests_total"}
+        metrics = scrape_at(address)
+    assert metrics.rows() == documented("Every process", "A gateway")
+    counts = {
+        tuple(sample.labels.values()): sample.value
+        for sample in metrics.samples
+        if sample.name == "keelfs_gateway_requests_total"
+    }
     assert counts == {("put_object", "200"): 1, ("get_object", "200"): 2, ("other", "403"): 3}
     expected = {"received_bytes_total": 5, "incomplete_answers_total": 1, "active_requests": 0}
-    assert {name: found(f"keelfs_gateway_{name}") for name in expected} == expected
-    assert found("keelfs_gateway_sent_bytes_total") == sum(one["sent_bytes"] for one in lines(log))
-    assert found("keelfs_gateway_connected_keys")
-    assert [(one["key"], one["complete"]) for one in lines(log)] == [("team", True)] * 2 + [("", True)] * 3 + [("team", False)]
+    assert {name: metrics(f"keelfs_gateway_{name}") for name in expected} == expected
+    assert metrics("keelfs_gateway_sent_bytes_total") == sum(line["sent_bytes"] for line in lines(log))
+    assert metrics("keelfs_gateway_connected_keys")
+    assert [(line["key"], line["complete"]) for line in lines(log)] == [("team", True)] * 2 + [("", True)] * 3 + [
+        ("team", False)
+    ]
     first = {"path": f"/{bucket}/a%0Ab", "client": "127.0.0.1", "request_id": put["ResponseMetadata"]["RequestId"]}
     assert first.items() <= lines(log)[0].items()
     assert lines(log)[3]["error"] == "InvalidAccessKeyId"
@@ -67,38 +73,38 @@ def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_webdav_goes_on_when_the_disk_of_its_log_is_full(keys: Keys, bucket: str) -> None:
+def test_webdav_keeps_serving_when_the_access_log_disk_is_full(keys: Keys, bucket: str) -> None:
     address = f"127.0.0.1:{free_port_pair()}"
     with Gateway(keys, "webdav", "--metrics", address, "--access-log", "/dev/full") as gateway:
         assert gateway.send("PUT", f"/{bucket}/a", login(), b"data")[0] == 201
         assert gateway.send("GET", f"/{bucket}/a", login()) == (200, b"data")
         assert gateway.send("INVENTED", "/", {})[0] == 401
         wait_for(lambda: scrape_at(address)("keelfs_gateway_access_log_dropped_lines_total") == 3, "the dropped lines")
-        found = scrape_at(address)
-    assert [found("keelfs_gateway_requests_total", operation=name) for name in ("put", "get", "other")] == [1, 1, 1]
-    assert found("keelfs_gateway_incomplete_answers_total") == 0
+        metrics = scrape_at(address)
+    assert [metrics("keelfs_gateway_requests_total", operation=name) for name in ("put", "get", "other")] == [1, 1, 1]
+    assert metrics("keelfs_gateway_incomplete_answers_total") == 0
     assert gateway.process.log.read_text().count("the access log loses lines") == 1
 
 
 @pytest.mark.needs("fuse")
 def test_a_metrics_address_in_use_is_explained(keys: Keys) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        words = ("--keys", keys.path, "--listen", "127.0.0.1:0", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")
-        done = keys.cluster.keelfs("gateway", "s3", keys.cluster.url, *words, check=False)
-    assert (done.returncode, "--metrics" in done.stderr) == (2, True)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = ("--keys", keys.path, "--listen", "127.0.0.1:0", "--metrics", f"127.0.0.1:{listener.getsockname()[1]}")
+        process = keys.cluster.keelfs("gateway", "s3", keys.cluster.url, *options, check=False)
+    assert (process.returncode, "--metrics" in process.stderr) == (2, True)
 
 
 @pytest.mark.parametrize(
     "path", [b'/"\n\r\x1b[2J\x7f\x85\xff', b"http://user:secret@host/", b"/k%253FSignature%253Dsecret", b"/" + b"a" * 30_000]
 )
-def test_no_path_forges_a_line_or_brings_a_secret(path: bytes) -> None:
+def test_no_request_path_can_forge_a_log_line_or_leak_a_secret(path: bytes) -> None:
     line = line_of(exchange(path), 0).decode("ascii").removesuffix("\n")
     assert (line.isprintable(), "secret" in line, len(line) < 4000, json.loads(line)["status"]) == (True, False, True, 0)
 
 
 def test_a_log_that_hangs_takes_bounded_memory_and_delays_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hangs, go_on = threading.Event(), threading.Event()
-    monkeypatch.setattr(AccessLog, "_follow_rotation", lambda _: (hangs.set(), go_on.wait(DEADLINE_S)))
+    hangs, resume = threading.Event(), threading.Event()
+    monkeypatch.setattr(AccessLog, "_follow_rotation", lambda _: (hangs.set(), resume.wait(DEADLINE_S)))
     monkeypatch.setattr(access_log, "WAITING_LINES_MAX", 3)
     monkeypatch.setattr(access_log, "_CLOSE_S", 0)
     log = AccessLog(str(tmp_path / "log"))
@@ -108,19 +114,19 @@ def test_a_log_that_hangs_takes_bounded_memory_and_delays_nothing(tmp_path: Path
         log.add(exchange())
     log.close()
     assert (log.dropped_lines, lines(tmp_path / "log")) == (7, [])
-    go_on.set()
+    resume.set()
     wait_for(lambda: (tmp_path / "log").read_bytes().count(b"\n") == 4, "the lines that have waited")
 
 
-def test_a_line_that_a_full_disk_has_cut_spoils_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_line_truncated_by_a_full_disk_does_not_corrupt_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path, write, available = tmp_path / "log", os.write, [10, 0]
 
     def write_little(fd: int, data: bytes) -> int:
         if threading.current_thread().name != "access-log" or not available:
             return write(fd, data)
-        if not (most := available.pop(0)):
+        if not (limit := available.pop(0)):
             raise OSError(errno.ENOSPC, "full")
-        return write(fd, data[:most])
+        return write(fd, data[:limit])
 
     monkeypatch.setattr(os, "write", write_little)
     with contextlib.closing(AccessLog(str(path))) as log:
@@ -131,7 +137,7 @@ def test_a_line_that_a_full_disk_has_cut_spoils_no_other(tmp_path: Path, monkeyp
     assert json.loads(path.read_bytes().splitlines()[1])["path"] == "/b"
 
 
-def test_a_log_that_was_renamed_starts_anew(tmp_path: Path) -> None:
+def test_the_access_log_is_reopened_after_it_is_renamed(tmp_path: Path) -> None:
     with contextlib.closing(AccessLog(str(path := tmp_path / "log"))) as log:
         path.rename(tmp_path / "old")
         log.add(exchange())

@@ -1,4 +1,7 @@
-"""A hostile request costs that request. When the gateway stops, its log must have no traceback and no secret (site.py)."""
+"""A hostile request fails without affecting anything else.
+
+When the gateway stops, its log must contain no traceback and no secret (site.py).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from tests.kit.real.gateways import Gateway, everything_in, keys_of, refused
 pytestmark = pytest.mark.needs("fuse")
 
 
-def test_no_path_leads_out_of_the_bucket(gateway: Gateway, s3: Any, folder: Path, bucket: str) -> None:
+def test_no_key_or_symlink_escapes_the_bucket(gateway: Gateway, s3: Any, folder: Path, bucket: str) -> None:
     (folder.parent / "outside").write_bytes(b"private")
     (folder / "link").symlink_to("../outside")
     (folder / "up").symlink_to("..")
@@ -36,7 +39,7 @@ def test_no_path_leads_out_of_the_bucket(gateway: Gateway, s3: Any, folder: Path
     assert (everything_in(folder.parent), (folder.parent / "outside").read_bytes()) == (before, b"private")
 
 
-def test_a_signature_serves_only_its_own_request(gateway: Gateway, folder: Path, bucket: str) -> None:
+def test_a_signature_is_valid_only_for_the_request_that_was_signed(gateway: Gateway, folder: Path, bucket: str) -> None:
     path = f"/{bucket}/k"
     headers = gateway.signed("PUT", path, b"data", {"x-amz-meta-a": "1"})
     for status, attempt in (
@@ -57,7 +60,7 @@ def test_a_signature_serves_only_its_own_request(gateway: Gateway, folder: Path,
         gateway.client("nobody").list_buckets()
 
 
-def test_a_presigned_url(gateway: Gateway, s3: Any, bucket: str) -> None:
+def test_a_presigned_url_works_only_with_its_own_method_and_expiry(gateway: Gateway, s3: Any, bucket: str) -> None:
     put, get = (
         s3.generate_presigned_url(call, {"Bucket": bucket, "Key": "a b+c"}).removeprefix(gateway.url)
         for call in ("put_object", "get_object")
@@ -75,7 +78,9 @@ def test_a_presigned_url(gateway: Gateway, s3: Any, bucket: str) -> None:
     "more",
     [{"ServerSideEncryption": "AES256"}, {"ACL": "public-read"}, {"ObjectLockLegalHoldStatus": "ON"}, {"Tagging": "a=b"}],
 )
-def test_what_is_not_supported_is_refused(s3: Any, folder: Path, bucket: str, more: dict[str, str]) -> None:
+def test_unsupported_s3_features_are_refused_as_not_implemented(
+    s3: Any, folder: Path, bucket: str, more: dict[str, str]
+) -> None:
     with refused("NotImplemented"):
         s3.put_object(Bucket=bucket, Key="k", Body=b"data", **more)
     with refused("NotImplemented"):
@@ -83,7 +88,7 @@ def test_what_is_not_supported_is_refused(s3: Any, folder: Path, bucket: str, mo
     assert everything_in(folder) == []
 
 
-def test_huge_and_expanding_input(gateway: Gateway, bucket: str) -> None:
+def test_xml_bombs_and_oversized_requests_are_refused(gateway: Gateway, bucket: str) -> None:
     bomb = '<!DOCTYPE a [<!ENTITY x "k">]><Delete><Object><Key>&x;</Key></Object></Delete>'
     for body in (bomb.encode(), bomb.encode("utf-16"), bomb.encode("utf-16-le"), b"<a>" * 100_000, b"\xff"):
         assert b"MalformedXML" in gateway.raw("POST", f"/{bucket}?delete", body)[1]
@@ -96,7 +101,7 @@ def test_huge_and_expanding_input(gateway: Gateway, bucket: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
+def test_fuzzed_requests_cause_no_internal_error(gateway: Gateway, s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")
     os.setxattr(folder / "k", "user.s3", b'{"version":0,"etag":1,"headers":{"set-cookie":"x","content-type":"a\\r\\nb"}}')
     os.utime(folder / "k", (1e12, 1e12))
@@ -134,19 +139,17 @@ def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Pat
         "x-amz-checksum-crc32",
     ]
     for seed in budget.seeds():
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         for _ in range(100):
-            query = "&".join(
-                f"{name}={chance.choice(values[:9])}" for name in chance.sample(parameters, chance.choice([0, 0, 1, 2]))
-            )
-            headers = {name: chance.choice(values) for name in chance.sample(names, chance.randint(0, 2))}
-            method, path = chance.choice(
+            query = "&".join(f"{name}={rng.choice(values[:9])}" for name in rng.sample(parameters, rng.choice([0, 0, 1, 2])))
+            headers = {name: rng.choice(values) for name in rng.sample(names, rng.randint(0, 2))}
+            method, path = rng.choice(
                 [("GET", ""), ("GET", "/k"), ("HEAD", "/k"), ("PUT", "/new"), ("POST", "/k"), ("DELETE", "/new")]
             )
             assert gateway.raw(method, f"/{bucket}{path}?{query}", b"", headers)[0] != 500, (method, path, query, headers)
 
 
-def test_a_broken_or_stalled_upload_changes_nothing_and_hinders_nobody(
+def test_a_broken_or_stalled_upload_changes_nothing_and_blocks_no_reader(
     gateway: Gateway, s3: Any, folder: Path, bucket: str
 ) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")

@@ -28,13 +28,13 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.needs("fuse")
 
 
-def read(client: Any, bucket: str, key: str, **more: Any) -> bytes:
-    return client.get_object(Bucket=bucket, Key=key, **more)["Body"].read()
+def read(client: Any, bucket: str, key: str, **options: Any) -> bytes:
+    return client.get_object(Bucket=bucket, Key=key, **options)["Body"].read()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("which", ["gateway", "secure"])
-def test_gateway_and_mount_see_each_other_at_once(
+def test_the_s3_gateway_and_a_mount_see_each_others_changes_at_once(
     which: str, request: pytest.FixtureRequest, folder: Path, bucket: str
 ) -> None:
     s3, key = request.getfixturevalue(which).client(), "a b/ü+%&?.txt"
@@ -55,21 +55,21 @@ def test_gateway_and_mount_see_each_other_at_once(
     assert everything_in(folder) == ["a b"]
 
 
-def test_ranges_and_conditions_of_a_read(s3: Any, bucket: str) -> None:
+def test_get_object_honors_ranges_and_preconditions(s3: Any, bucket: str) -> None:
     etag = s3.put_object(Bucket=bucket, Key="k", Body=b"0123456789")["ETag"]
-    for asked, data in {"2-4": b"234", "7-": b"789", "-3": b"789", "-30": b"0123456789", "8-99": b"89"}.items():
-        answer = s3.get_object(Bucket=bucket, Key="k", Range=f"bytes={asked}", IfMatch=etag)
+    for byte_range, data in {"2-4": b"234", "7-": b"789", "-3": b"789", "-30": b"0123456789", "8-99": b"89"}.items():
+        answer = s3.get_object(Bucket=bucket, Key="k", Range=f"bytes={byte_range}", IfMatch=etag)
         assert (answer["ResponseMetadata"]["HTTPStatusCode"], answer["Body"].read()) == (206, data)
-    for code, more in {
+    for code, options in {
         "InvalidRange": {"Range": "bytes=10-"},
         "304": {"IfNoneMatch": etag},
         "PreconditionFailed": {"IfMatch": "x"},
     }.items():
         with refused(code):
-            read(s3, bucket, "k", **more)
+            read(s3, bucket, "k", **options)
 
 
-def test_a_download_breaks_off_if_a_mount_changes_the_file(s3: Any, folder: Path, bucket: str) -> None:
+def test_a_download_is_aborted_if_a_mount_changes_the_file(s3: Any, folder: Path, bucket: str) -> None:
     with (folder / "k").open("wb") as file:
         file.truncate(1 << 30)
     body = s3.get_object(Bucket=bucket, Key="k")["Body"]
@@ -80,40 +80,40 @@ def test_a_download_breaks_off_if_a_mount_changes_the_file(s3: Any, folder: Path
 
 
 def test_a_copy_keeps_the_headers_and_stores_no_data(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
-    data, given = os.urandom(100_003), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
-    s3.put_object(Bucket=bucket, Key="k", Body=data, **given)
+    data, headers = os.urandom(100_003), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
+    s3.put_object(Bucket=bucket, Key="k", Body=data, **headers)
     s3.copy_object(Bucket=bucket, Key="d/copy", CopySource=f"{bucket}/k")
     s3.copy_object(Bucket=bucket, Key="k", CopySource=f"{bucket}/k", MetadataDirective="REPLACE", Metadata={"new": "1"})
-    assert given.items() <= s3.head_object(Bucket=bucket, Key="d/copy").items()
+    assert headers.items() <= s3.head_object(Bucket=bucket, Key="d/copy").items()
     assert s3.head_object(Bucket=bucket, Key="k")["Metadata"] == {"new": "1"}
     assert (folder / "d/copy").read_bytes() == (folder / "k").read_bytes() == data
     assert len(keys.cluster.objects("*_100003")) == 1
 
 
-def test_a_multipart_upload_appears_whole_and_only_at_its_end(secure: Gateway, folder: Path, bucket: str) -> None:
+def test_a_multipart_upload_appears_atomically_on_completion(secure: Gateway, folder: Path, bucket: str) -> None:
     s3, parts = secure.client(), [os.urandom(PART + 1), b"a last part that is kept in the metadata"]
-    ready = upload_parts(s3, bucket, "a/b/k", *parts, Metadata={"a": "b"})
+    upload = upload_parts(s3, bucket, "a/b/k", *parts, Metadata={"a": "b"})
     assert everything_in(folder) == []
-    assert [one["UploadId"] for one in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [ready["UploadId"]]
-    assert [one["Size"] for one in s3.list_parts(Bucket=bucket, Key="a/b/k", UploadId=ready["UploadId"])["Parts"]] == [
+    assert [entry["UploadId"] for entry in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [upload["UploadId"]]
+    assert [part["Size"] for part in s3.list_parts(Bucket=bucket, Key="a/b/k", UploadId=upload["UploadId"])["Parts"]] == [
         *map(len, parts)
     ]
     with refused("BadDigest"):
-        s3.complete_multipart_upload(**ready, ChecksumCRC32="AAAAAA==", ChecksumType="FULL_OBJECT")
+        s3.complete_multipart_upload(**upload, ChecksumCRC32="AAAAAA==", ChecksumType="FULL_OBJECT")
     etag = hashlib.md5(b"".join(hashlib.md5(part).digest() for part in parts)).hexdigest()
-    for _ in range(2):  # a client that has missed the answer asks again
-        assert s3.complete_multipart_upload(**ready)["ETag"] == f'"{etag}-2"'
+    for _ in range(2):  # a client that has missed the response retries
+        assert s3.complete_multipart_upload(**upload)["ETag"] == f'"{etag}-2"'
     assert (folder / "a/b/k").read_bytes() == b"".join(parts)
     assert s3.head_object(Bucket=bucket, Key="a/b/k")["Metadata"] == {"a": "b"}
     assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
 
 
 def test_the_transfer_manager_uploads_copies_and_downloads_in_parts(s3: Any, folder: Path, bucket: str) -> None:
-    data, config, back = os.urandom(PART + 70_000), TransferConfig(PART, 4, PART), io.BytesIO()
+    data, config, download = os.urandom(PART + 70_000), TransferConfig(PART, 4, PART), io.BytesIO()
     s3.upload_fileobj(io.BytesIO(data), bucket, "k", Config=config)
     s3.copy({"Bucket": bucket, "Key": "k"}, bucket, "copy", Config=config)
-    s3.download_fileobj(bucket, "copy", back, Config=config)
-    assert back.getvalue() == data == (folder / "copy").read_bytes()
+    s3.download_fileobj(bucket, "copy", download, Config=config)
+    assert download.getvalue() == data == (folder / "copy").read_bytes()
 
 
 @pytest.mark.full
@@ -134,51 +134,51 @@ def test_a_wrong_digest_keeps_the_old_object(s3: Any, folder: Path, bucket: str)
 
 
 @pytest.mark.full
-def test_conditional_writes(s3: Any, folder: Path, bucket: str) -> None:
+def test_conditional_writes_succeed_only_if_their_precondition_holds(s3: Any, folder: Path, bucket: str) -> None:
     with refused("NoSuchKey"):
         s3.put_object(Bucket=bucket, Key="d/k", Body=b"", IfMatch='"x"')
     assert everything_in(folder) == []
-    ready = upload_parts(s3, bucket, "k", b"parts")
+    upload = upload_parts(s3, bucket, "k", b"parts")
     (folder / "k").write_bytes(b"from a mount")
     etag = s3.head_object(Bucket=bucket, Key="k")["ETag"]
     for attempt in (
         lambda: s3.put_object(Bucket=bucket, Key="k", Body=b"", IfNoneMatch="*"),
         lambda: s3.put_object(Bucket=bucket, Key="k", Body=b"", IfMatch='"x"'),
-        lambda: s3.complete_multipart_upload(**ready, IfNoneMatch="*"),
+        lambda: s3.complete_multipart_upload(**upload, IfNoneMatch="*"),
         lambda: s3.delete_object(Bucket=bucket, Key="k", IfMatch='"x"'),
     ):
         with refused("PreconditionFailed"):
             attempt()
     assert (folder / "k").read_bytes() == b"from a mount"
-    s3.complete_multipart_upload(**ready, IfMatch=etag)
+    s3.complete_multipart_upload(**upload, IfMatch=etag)
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"parts")
 
 
 @pytest.mark.full
 def test_two_gateways_lose_no_conditional_update(gateway: Gateway, secure: Gateway, folder: Path, bucket: str) -> None:
-    def count(s3: Any) -> int:
-        done = 0
+    def increment_repeatedly(s3: Any) -> int:
+        successes = 0
         for _ in range(15):
             try:
-                found = s3.get_object(Bucket=bucket, Key="k")
-                value, condition = int(found["Body"].read()), {"IfMatch": found["ETag"]}
+                response = s3.get_object(Bucket=bucket, Key="k")
+                value, condition = int(response["Body"].read()), {"IfMatch": response["ETag"]}
             except s3.exceptions.NoSuchKey:
                 value, condition = 0, {"IfNoneMatch": "*"}
             try:
                 s3.put_object(Bucket=bucket, Key="k", Body=str(value + 1), **condition)
-                done += 1
+                successes += 1
             except ClientError as error:
                 if error.response["Error"]["Code"] != "PreconditionFailed":
                     raise
-        return done
+        return successes
 
     with ThreadPoolExecutor(4) as pool:
-        done = sum(pool.map(count, [one.client() for one in (gateway, secure) * 2]))
-    assert int((folder / "k").read_text()) == done >= 15
+        total = sum(pool.map(increment_repeatedly, [endpoint.client() for endpoint in (gateway, secure) * 2]))
+    assert int((folder / "k").read_text()) == total >= 15
     assert everything_in(folder) == ["k"]
 
 
-def test_a_write_waits_for_a_lock_and_then_looks_at_its_condition(s3: Any, folder: Path, bucket: str) -> None:
+def test_a_conditional_write_waits_for_a_lock_and_then_checks_its_condition(s3: Any, folder: Path, bucket: str) -> None:
     etag = s3.put_object(Bucket=bucket, Key="k", Body=b"old")["ETag"]
     with ThreadPoolExecutor(1) as pool:
         with (folder / "k").open("r+b") as file:
@@ -191,7 +191,7 @@ def test_a_write_waits_for_a_lock_and_then_looks_at_its_condition(s3: Any, folde
             writing.result()
 
 
-def test_only_directories_that_the_gateway_made_for_a_key_go_with_their_last_key(s3: Any, folder: Path, bucket: str) -> None:
+def test_only_implicitly_created_directories_are_removed_with_their_last_key(s3: Any, folder: Path, bucket: str) -> None:
     (folder / "spool").mkdir()
     for key in ("spool/k", "a/b/k", "put/", "put/k", "freed/", "freed/k"):
         s3.put_object(Bucket=bucket, Key=key)
@@ -208,7 +208,7 @@ def test_only_directories_that_the_gateway_made_for_a_key_go_with_their_last_key
     s3.delete_bucket(Bucket=bucket)
     assert not folder.exists()
     s3.create_bucket(Bucket=bucket)
-    assert bucket in [one["Name"] for one in s3.list_buckets()["Buckets"]]
+    assert bucket in [entry["Name"] for entry in s3.list_buckets()["Buckets"]]
 
 
 def test_a_key_cannot_be_both_a_file_and_a_directory(s3: Any, bucket: str) -> None:
@@ -223,47 +223,48 @@ def test_a_key_cannot_be_both_a_file_and_a_directory(s3: Any, bucket: str) -> No
 
 
 @pytest.mark.budget(full_s=5)
-def test_listings_equal_those_of_a_sorted_list(s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
+def test_random_listings_match_a_sorted_list_of_all_keys(s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
     for seed in budget.seeds():
         compare_listings(s3, folder, bucket, random.Random(seed))
         for path in list(folder.iterdir()):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-def compare_listings(s3: Any, folder: Path, bucket: str, chance: random.Random) -> None:
+def compare_listings(s3: Any, folder: Path, bucket: str, rng: random.Random) -> None:
     """Make a random tree, and check random listings of it. `-` and `.` sort before the slash, `0` after it."""
     names = ["a", "a-", "a.b", "a0", "b", "é"]
-    for parts in itertools.product(*(chance.sample(names, count) for count in (2, 2, 4))):  # several pages with any seed
+    for parts in itertools.product(*(rng.sample(names, count) for count in (2, 2, 4))):  # several pages with any seed
         folder.joinpath(*parts).mkdir(parents=True)
     for _ in range(60):
-        path = folder.joinpath(*chance.choices(names, k=chance.randint(1, 3)))
-        if not any(one.is_file() for one in path.parents) and not path.exists():
+        path = folder.joinpath(*rng.choices(names, k=rng.randint(1, 3)))
+        if not any(parent.is_file() for parent in path.parents) and not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.mkdir() if chance.random() < 0.4 else path.touch()
-    paths = [one for one in folder.rglob("*") if one.is_file() or not os.listdir(one)]
-    every = sorted(str(one.relative_to(folder)) + "/" * one.is_dir() for one in paths)
-    assert len(every) > 15
+            path.mkdir() if rng.random() < 0.4 else path.touch()
+    paths = [entry for entry in folder.rglob("*") if entry.is_file() or not os.listdir(entry)]
+    all_keys = sorted(str(entry.relative_to(folder)) + "/" * entry.is_dir() for entry in paths)
+    assert len(all_keys) > 15
     for _ in range(60):
-        prefix, after = (chance.choice(every)[: chance.choice([0, 0, 1, 2, 3, 5, 9])] for _ in range(2))
-        delimiter, size = chance.choice(["", "", "/", "/", "a", "/a", "."]), chance.choice([3, 7, 1000])
-        cuts = [(key, key.find(delimiter, len(prefix)) if delimiter else -1) for key in every if key.startswith(prefix)]
-        wanted = sorted({one for key, at in cuts if (one := key if at < 0 else key[: at + len(delimiter)]) > after})
-        found = keys_of(s3, bucket, Prefix=prefix, Delimiter=delimiter, StartAfter=after, PaginationConfig={"PageSize": size})
-        assert sorted(found) == wanted, (prefix, delimiter, after, size)
+        prefix, after = (rng.choice(all_keys)[: rng.choice([0, 0, 1, 2, 3, 5, 9])] for _ in range(2))
+        delimiter, size = rng.choice(["", "", "/", "/", "a", "/a", "."]), rng.choice([3, 7, 1000])
+        cuts = [(key, key.find(delimiter, len(prefix)) if delimiter else -1) for key in all_keys if key.startswith(prefix)]
+        rolled_up = (key if index < 0 else key[: index + len(delimiter)] for key, index in cuts)
+        expected = sorted({key for key in rolled_up if key > after})
+        listed = keys_of(s3, bucket, Prefix=prefix, Delimiter=delimiter, StartAfter=after, PaginationConfig={"PageSize": size})
+        assert sorted(listed) == expected, (prefix, delimiter, after, size)
     pages = s3.get_paginator("list_objects").paginate(Bucket=bucket, PaginationConfig={"PageSize": 4})
-    assert [one["Key"] for page in pages for one in page["Contents"]] == every
+    assert [entry["Key"] for page in pages for entry in page["Contents"]] == all_keys
 
 
-def test_each_page_shows_the_directory_as_it_is_then(s3: Any, folder: Path, bucket: str) -> None:
+def test_each_page_of_a_listing_reflects_the_current_directory(s3: Any, folder: Path, bucket: str) -> None:
     for name in "abd":
         (folder / name).touch()
     token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
     (folder / "b").rename(folder / "c")
-    assert [one["Key"] for one in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["c", "d"]
+    assert [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["c", "d"]
 
 
 @pytest.mark.full
-def test_a_listing_goes_on_behind_more_hidden_names_than_a_page_of_the_servers_has(s3: Any, folder: Path, bucket: str) -> None:
+def test_a_listing_continues_past_a_full_page_of_hidden_names(s3: Any, folder: Path, bucket: str) -> None:
     for name in ("a", "empty"):
         (folder / name).mkdir()
         for number in range(20):
@@ -274,7 +275,7 @@ def test_a_listing_goes_on_behind_more_hidden_names_than_a_page_of_the_servers_h
     assert keys_of(s3, bucket, PaginationConfig={"PageSize": 1}) == ["a.txt", "a/k", "a0", "empty/"]
 
 
-def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
+def test_an_object_that_exceeds_the_quota_leaves_nothing_behind(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     keys.cluster.keelfs("quota", "set", folder, "--bytes", "64KiB")
     for key in ("k", "new/directory/k"):
@@ -285,11 +286,11 @@ def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder
 
 @pytest.mark.full
 def test_an_aborted_upload_frees_its_objects(s3: Any, keys: Keys, bucket: str) -> None:
-    ready = upload_parts(s3, bucket, "k", os.urandom(77_777))
+    upload = upload_parts(s3, bucket, "k", os.urandom(77_777))
     assert keys.cluster.objects("*_77777")
-    s3.abort_multipart_upload(Bucket=bucket, Key="k", UploadId=ready["UploadId"])
+    s3.abort_multipart_upload(Bucket=bucket, Key="k", UploadId=upload["UploadId"])
     with refused("NoSuchUpload"):
-        s3.complete_multipart_upload(**ready)
+        s3.complete_multipart_upload(**upload)
     wait_for(lambda: not keys.cluster.objects("*_77777"), "the part's object to go", every_s=0.1)
 
 

@@ -19,12 +19,15 @@ DATA = random.Random(0).randbytes(PART + 1)
 
 
 def part(s3: Any, bucket: str, key: str, number: int) -> tuple[int, str | None, int | None, bytes]:
-    """Status, range, number of parts and data. HEAD must agree."""
-    got, head = (call(Bucket=bucket, Key=key, PartNumber=number) for call in (s3.get_object, s3.head_object))
-    told = [(one["ResponseMetadata"]["HTTPStatusCode"], one.get("ContentRange"), one.get("PartsCount")) for one in (got, head)]
-    data = got["Body"].read()
-    assert (told[0], got["ETag"], len(data)) == (told[1], head["ETag"], head["ContentLength"])
-    return *told[0], data
+    """GET a part, and return the status, the range, the number of parts and the data. Assert that HEAD agrees."""
+    get, head = (call(Bucket=bucket, Key=key, PartNumber=number) for call in (s3.get_object, s3.head_object))
+    summaries = [
+        (response["ResponseMetadata"]["HTTPStatusCode"], response.get("ContentRange"), response.get("PartsCount"))
+        for response in (get, head)
+    ]
+    data = get["Body"].read()
+    assert (summaries[0], get["ETag"], len(data)) == (summaries[1], head["ETag"], head["ContentLength"])
+    return *summaries[0], data
 
 
 @pytest.mark.full
@@ -49,26 +52,26 @@ def test_each_part_of_an_upload_can_be_read_until_a_mount_changes_the_file(s3: A
         s3.get_object(Bucket=bucket, Key="k", PartNumber=2)
 
 
-def test_any_other_object_is_one_part(s3: Any, folder: Path, bucket: str) -> None:
+def test_an_object_without_a_multipart_upload_has_one_part(s3: Any, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")
     (folder / "empty").touch()
     assert part(s3, bucket, "k", 1) == (206, "bytes 0-3/4", None, b"data")
     assert part(s3, bucket, "empty", 1) == (200, None, None, b"")
     assert "ChecksumCRC32" in s3.head_object(Bucket=bucket, Key="k", PartNumber=1, ChecksumMode="ENABLED")
-    wrong: list[tuple[str, dict[str, Any]]] = [
+    invalid_requests: list[tuple[str, dict[str, Any]]] = [
         ("InvalidPartNumber", {"PartNumber": 2}),
         ("InvalidArgument", {"PartNumber": 0}),
         ("InvalidArgument", {"PartNumber": 10_001}),
         ("InvalidRequest", {"PartNumber": 1, "Range": "bytes=0-1"}),
         ("PreconditionFailed", {"PartNumber": 1, "IfMatch": '"other"'}),
     ]
-    for code, arguments in wrong:
+    for code, arguments in invalid_requests:
         with refused(code):
             s3.get_object(Bucket=bucket, Key="k", **arguments)
 
 
 @pytest.mark.full
-def test_forged_parts_are_ignored(s3: Any, folder: Path, bucket: str) -> None:
+def test_forged_part_sizes_in_the_xattr_are_ignored(s3: Any, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")
     record = json.loads(os.getxattr(folder / "k", "user.s3"))
     for forged in ([[5, 1]], [[-4, 1], [8, 1]], [[0, 10**9], [4, 1]], [[2.0, 2]], [[2, -1], [6, 1]], "ab", 7):
@@ -76,15 +79,18 @@ def test_forged_parts_are_ignored(s3: Any, folder: Path, bucket: str) -> None:
         assert part(s3, bucket, "k", 1) == (206, "bytes 0-3/4", None, b"data")
 
 
-def test_the_parts_of_any_upload_leave_room_for_its_headers() -> None:
+def test_the_part_sizes_of_any_upload_fit_into_half_an_xattr() -> None:
     assert parts_of([PART] * 9999 + [1]) == ((PART, 9999), (1, 1))
     for count in (2000, 10_000):
-        assert len(json.dumps(parts_of((5 << 30) - at for at in range(count)), separators=(",", ":"))) < XATTR_VALUE_MAX // 2
+        assert (
+            len(json.dumps(parts_of((5 << 30) - number for number in range(count)), separators=(",", ":")))
+            < XATTR_VALUE_MAX // 2
+        )
 
 
 @pytest.mark.full
 def test_uploads_and_copies_cross_a_junction(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
-    """The parts wait in the bucket's own volume, so they cannot be shared with the object."""
+    """The parts are staged in the bucket's own volume, so an object in the attached volume cannot share their data."""
     cluster = keys.cluster
     cluster.keelfs("format", cluster.url_of(bucket), "--store", cluster.store)
     cluster.keelfs("volume", "attach", bucket, folder / "j")

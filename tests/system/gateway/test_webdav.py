@@ -26,24 +26,24 @@ pytestmark = pytest.mark.needs("fuse")
 
 @pytest.fixture(scope="module")
 def dav(keys: Keys) -> Iterator[Gateway]:
-    own, token = Keys(keys.cluster, "webdav.toml"), keys.cluster.home / "webdav.token"
+    dav_keys, token = Keys(keys.cluster, "webdav.toml"), keys.cluster.home / "webdav.token"
     keys.cluster.keelfs("token", "create", f"{keys.cluster.url}/team", "--mode", "read-only", "--out", token)
-    own.add("team", **keys.tables["team"])
-    own.add("reader", directory="team", token_file=token)
-    with Gateway(own, "webdav") as running:
+    dav_keys.add("team", **keys.tables["team"])
+    dav_keys.add("reader", directory="team", token_file=token)
+    with Gateway(dav_keys, "webdav") as running:
         yield running
 
 
 @pytest.fixture
 def ask(dav: Gateway, bucket: str) -> Any:
     def ask(method: str, path: str, body: Any = b"", user: str = "team", **headers: str) -> tuple[int, bytes]:
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
-        return dav.send(method, f"/{bucket}/{path}", login(user) | named, body)
+        http_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        return dav.send(method, f"/{bucket}/{path}", login(user) | http_headers, body)
 
     return ask
 
 
-def test_gateway_and_mount_see_each_other_at_once(ask: Any, folder: Path, bucket: str) -> None:
+def test_the_webdav_gateway_and_a_mount_see_each_others_changes_at_once(ask: Any, folder: Path, bucket: str) -> None:
     data = os.urandom((2 << 20) + 5)
     assert ask("MKCOL", "d")[0] == ask("PUT", "d/%C3%BC", iter([data[:9], data[9:]]))[0] == 201
     assert (folder / "d/ü").read_bytes() == data == ask("GET", "d/%C3%BC")[1]
@@ -57,7 +57,7 @@ def test_gateway_and_mount_see_each_other_at_once(ask: Any, folder: Path, bucket
     assert (everything_in(folder), (folder / "copy/ü").read_bytes()) == (["copy", "copy/k", "copy/ü", "k"], data)
 
 
-def test_properties_stay_with_a_file(ask: Any, bucket: str) -> None:
+def test_properties_survive_overwriting_and_copying_a_file(ask: Any, bucket: str) -> None:
     change = b'<propertyupdate xmlns="DAV:"><set><prop><colour xmlns="x">blue</colour></prop></set></propertyupdate>'
     ask("PUT", "k", b"old")
     assert b"200 OK" in ask("PROPPATCH", "k", change)[1]
@@ -75,7 +75,7 @@ def test_a_broken_upload_changes_nothing(dav: Gateway, ask: Any, folder: Path, b
     assert (ask("GET", "k"), everything_in(folder)) == ((200, b"old"), ["k"])
 
 
-def test_a_download_breaks_off_without_an_error_page_if_a_mount_changes_the_file(
+def test_a_download_is_aborted_without_an_error_page_if_a_mount_changes_the_file(
     dav: Gateway, folder: Path, bucket: str
 ) -> None:
     with (folder / "k").open("wb") as file:
@@ -91,7 +91,7 @@ def test_a_download_breaks_off_without_an_error_page_if_a_mount_changes_the_file
     assert (answer.status, count < 1 << 30) == (200, True)
 
 
-def test_a_condition_counts_at_the_end_of_an_upload(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
+def test_a_precondition_is_checked_when_the_upload_completes(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
     with dav.begin("PUT", f"/{bucket}/k", login() | {"Content-Length": "4", "If-None-Match": "*"}) as slow:
         (folder / "k").write_bytes(b"first")
         slow.sendall(b"late")
@@ -100,7 +100,7 @@ def test_a_condition_counts_at_the_end_of_an_upload(dav: Gateway, ask: Any, fold
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"first")
 
 
-def test_refusals(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
+def test_unauthorized_and_invalid_webdav_requests_are_refused(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
     (folder / "k").write_bytes(b"old")
     (folder / "link").symlink_to("k")
     for headers in ({}, login(secret="wrong"), login("nobody"), {"Authorization": "Basic \xff="}):
@@ -129,21 +129,23 @@ def test_refusals(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
 @pytest.mark.parametrize(
     ("sent", "name"), [("a;b", "a;b"), ("a%3Fb", "a?b"), ("a%09", "a\t"), ("a%2541", "a%41"), ("\xc3\xbc", "ü")]
 )
-def test_a_destination_keeps_its_whole_name(ask: Any, folder: Path, bucket: str, method: str, sent: str, name: str) -> None:
+def test_special_characters_in_a_destination_header_are_preserved(
+    ask: Any, folder: Path, bucket: str, method: str, sent: str, name: str
+) -> None:
     (folder / "a").write_bytes(b"other")
     (folder / "k").write_bytes(b"data")
     assert ask(method, "k", Destination=f"http://gateway/{bucket}/{sent}")[0] == 201
     assert ((folder / "a").read_bytes(), (folder / name).read_bytes()) == (b"other", b"data")
 
 
-def test_names_that_are_not_utf_8_do_not_become_one_name(ask: Any, folder: Path, bucket: str) -> None:
+def test_names_that_are_not_valid_utf_8_are_refused(ask: Any, folder: Path, bucket: str) -> None:
     (folder / "k").touch()
     assert ask("PUT", "%E4")[0] == 400
     assert [ask("MOVE", "k", Destination=f"/{bucket}/{name}")[0] for name in ("%E4", "\xe4", "a?b")] == [400] * 3
     assert everything_in(folder) == ["k"]
 
 
-def test_a_move_does_not_replace_an_invisible_file(ask: Any, folder: Path, bucket: str) -> None:
+def test_a_move_does_not_replace_a_symlink_that_webdav_hides(ask: Any, folder: Path, bucket: str) -> None:
     (folder / "k").touch()
     (folder / "link").symlink_to("k")
     assert ask("MOVE", "k", Destination=f"/{bucket}/link")[0] == 409
@@ -152,11 +154,11 @@ def test_a_move_does_not_replace_an_invisible_file(ask: Any, folder: Path, bucke
 
 def test_an_unusable_range_gives_the_whole_file(ask: Any, folder: Path) -> None:
     (folder / "k").write_bytes(b"0123456789")
-    assert {ask("GET", "k", Range=f"bytes={one}") for one in ("5-2", "-0", "0-1,5-6")} == {(200, b"0123456789")}
-    assert {ask("GET", "k", Range=f"bytes={one}") for one in ("8-", "-2", "8-99")} == {(206, b"89")}
+    assert {ask("GET", "k", Range=f"bytes={byte_range}") for byte_range in ("5-2", "-0", "0-1,5-6")} == {(200, b"0123456789")}
+    assert {ask("GET", "k", Range=f"bytes={byte_range}") for byte_range in ("8-", "-2", "8-99")} == {(206, b"89")}
 
 
-def test_no_name_or_attribute_from_a_mount_spoils_a_listing(ask: Any, folder: Path) -> None:
+def test_hostile_names_and_xattrs_from_a_mount_do_not_break_a_listing(ask: Any, folder: Path) -> None:
     values = ["[[1,2]]", "[" * 3000, json.dumps({"a": "<a>" * 2000 + "</a>" * 2000}), '{"x/><y":"<"}', '{"a":1}', "{}"]
     for name, value in zip("abcd\x01\uffff", values, strict=True):
         (folder / name).touch()
@@ -174,10 +176,10 @@ def test_simultaneous_changes_of_properties_are_all_kept(ask: Any, folder: Path)
     assert ask("PROPFIND", "k", Depth="0")[1].count(b">kept<") == 8
 
 
-def test_xml_is_read_and_bounded_also_in_chunks(ask: Any) -> None:
-    question = '<propfind xmlns="DAV:"><prop><a xmlns="{}"/></prop></propfind>'
-    assert b"404 Not Found" in ask("PROPFIND", "", iter([question.format("x").encode()]), Depth="0")[1]
-    assert ask("PROPFIND", "", question.format("x" * 257).encode(), Depth="0")[0] == 400
+def test_xml_bodies_may_be_chunked_and_overlong_namespaces_are_refused(ask: Any) -> None:
+    propfind = '<propfind xmlns="DAV:"><prop><a xmlns="{}"/></prop></propfind>'
+    assert b"404 Not Found" in ask("PROPFIND", "", iter([propfind.format("x").encode()]), Depth="0")[1]
+    assert ask("PROPFIND", "", propfind.format("x" * 257).encode(), Depth="0")[0] == 400
 
 
 def test_the_answer_to_a_propfind_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,8 @@ LOST_NAMES = {"made is there", "removed is gone"}
 #: Mounts refuse servers that have lost acknowledged changes, so their programs may hang instead of seeing the loss.
 LOST_LOG = LOST_NAMES | {"everything ends"}
 
-#: One of these must be violated. Just any violation would not do: a patch that no longer fits the code crashes its server.
+#: For each defect, the laws of which one must be violated. Accepting any violation would be too weak, because a patch that no
+#: longer fits the code also causes one by crashing its server.
 LAWS = {
     "never-syncs": LOST_LOG,
     "writes-to-memory": LOST_LOG,

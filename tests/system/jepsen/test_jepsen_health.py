@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from jepsen.errors import HarnessError
-from jepsen.health import EXPECTED, _first
+from jepsen.health import EXPECTED, _await_verdict
 from jepsen.nemeses import NEMESES
 from keelfs.admin.node.problems import ProblemKind
 
@@ -21,23 +21,25 @@ def test_every_fault_has_an_expected_verdict() -> None:
     assert {kind for expected in EXPECTED.values() for kind in expected.kinds.split()} <= set(ProblemKind)
 
 
-def test_a_warning_is_not_enough_for_faults_of_nodes() -> None:
+def test_node_faults_must_cause_a_verdict_worse_than_a_warning() -> None:
     kinds = {kind for expected in EXPECTED.values() if expected.may_warn for kind in expected.kinds.split()}
     assert not [kind for kind in kinds if kind.startswith(("node-", "disk-", "clock-", "no-answer"))]
 
 
-def test_the_wait_ends_if_no_verdicts_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_verdict_fails_if_none_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jepsen.health.time", Mock(monotonic=Mock(side_effect=range(0, 1000, 100))))
     with pytest.raises(HarnessError, match="has died"):
-        _first([], bool, Mock(side_effect=[None] * 10))
+        _await_verdict([], bool, Mock(side_effect=[None] * 10))
 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse", "network", "disks")
 @pytest.mark.rotating(8)
 @pytest.mark.parametrize("fault", EXPECTED)
-def test_the_verdict_under(fault: str, home: Path) -> None:
+def test_the_health_verdict_names_the_faulty_part(fault: str, home: Path) -> None:
     command = [sys.executable, "-m", "jepsen", "health", fault, "--results", str(home / "results")]
-    done = subprocess.run(command, env=os.environ | {"KEELFS_TEST_DIR": str(home)}, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"| {fault} |" in done.stdout
+    process = subprocess.run(
+        command, env=os.environ | {"KEELFS_TEST_DIR": str(home)}, capture_output=True, text=True, check=False
+    )
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert f"| {fault} |" in process.stdout

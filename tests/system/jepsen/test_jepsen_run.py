@@ -24,12 +24,12 @@ def command(home: Path, *words: object) -> Sequence[str]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("workload", ["register", "grpc"])
-def test_a_run_under_a_fault(home: Path, workload: str) -> None:
-    """A leader dies; what programs on two mounts did to attributes meanwhile is linearizable."""
+def test_a_run_that_kills_the_leader_passes_and_cleans_up(home: Path, workload: str) -> None:
+    """The history of attribute changes on two mounts stays linearizable while a leader dies."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
-    words = ("run", workload, "kill-leader", "--seconds", 10, "--seed", 1)
-    done = subprocess.run(command(home, *words), env=env, capture_output=True, text=True, timeout=200, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    arguments = ("run", workload, "kill-leader", "--seconds", 10, "--seed", 1)
+    process = subprocess.run(command(home, *arguments), env=env, capture_output=True, text=True, timeout=200, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
     (folder,) = (home / "results").iterdir()
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["verdict"] == "pass"
@@ -39,19 +39,19 @@ def test_a_run_under_a_fault(home: Path, workload: str) -> None:
 
 
 @pytest.mark.full
-def test_a_run_with_moves(home: Path) -> None:
-    """Two Raft groups, each with its own processes. The planted defect shows that the further ones have it too."""
+def test_a_run_with_volume_moves_finds_a_planted_defect(home: Path) -> None:
+    """Two Raft groups, each with its own processes. Finding the defect shows that it is planted in the second group too."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
-    words = ("run", "unlinked", "move", "--groups", 2, "--seconds", 10, "--seed", 1, "--defect", "reaps-on-arrival")
-    done = subprocess.run(command(home, *words), env=env, capture_output=True, text=True, timeout=280, check=False)
-    assert done.returncode == 1, done.stdout + done.stderr
-    assert "from Raft group 1 to 2 (it is there)" in done.stderr
-    assert "no error reaches a program" in done.stdout
+    arguments = ("run", "unlinked", "move", "--groups", 2, "--seconds", 10, "--seed", 1, "--defect", "reaps-on-arrival")
+    process = subprocess.run(command(home, *arguments), env=env, capture_output=True, text=True, timeout=280, check=False)
+    assert process.returncode == 1, process.stdout + process.stderr
+    assert "from Raft group 1 to 2 (moved)" in process.stderr
+    assert "no error reaches a program" in process.stdout
 
 
 @pytest.mark.full
 def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
-    """With disks, one of which may stand still just then."""
+    """The run uses the lab's disks, one of which may be frozen when the harness is killed."""
     require("disks")
     child = subprocess.Popen(
         command(home, "run", "names", "slow-disk", "--seconds", 100),
@@ -61,18 +61,18 @@ def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
     )
 
     def traces() -> list[str]:
-        """Mounts, processes and networks of it, and the folder of its cluster."""
+        """Return the run's mounts, network namespaces and processes, and the folder of its cluster."""
         mounts = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines() if f"{home}/" in line]
-        spaces = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout.split()
-        found = [name for name in spaces if name.startswith(f"keelnet-{child.pid}-")]
+        namespaces = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout.split()
+        leftovers = [name for name in namespaces if name.startswith(f"keelnet-{child.pid}-")]
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             try:
-                words = path.read_bytes()
+                cmdline = path.read_bytes()
             except OSError:
-                continue  # it has ended meanwhile
-            if os.fsencode(f"{home}/jepsen-") in words:
-                found.append(words.replace(b"\0", b" ").decode())
-        return [*mounts, *found, *map(str, home.glob("jepsen-*"))]
+                continue  # the process has exited meanwhile
+            if os.fsencode(f"{home}/jepsen-") in cmdline:
+                leftovers.append(cmdline.replace(b"\0", b" ").decode())
+        return [*mounts, *leftovers, *map(str, home.glob("jepsen-*"))]
 
     try:
         wait_for(lambda: any("--stage=work" in trace for trace in traces()), "programs on the mounts", limit_s=200)

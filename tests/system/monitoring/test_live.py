@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.full, pytest.mark.needs("fuse", "prometheus")]
 
 DISK_MIB = 400
 MOUNTS = ("a", "b")
-PATIENCE_S = 120
+TIMEOUT_S = 120
 
 
 @dataclass
@@ -51,43 +51,45 @@ class Site:
     checked_s: float = field(default_factory=time.time)  # alerts that fired before belong to an earlier test
 
     def kill(self, node: str) -> None:
-        """Also one that a page has started."""
+        """Kill a node by the PID in its lock file, which also works if a runbook command has started it."""
         os.kill(int((self.cluster.data(node) / "state/keelfs.lock").read_text().split()[0]), signal.SIGKILL)
 
-    def alert(self, name: str, **labels: str) -> str:
-        """Wait until this alert fires and no other one is even pending; its page."""
-        wanted = {"alertname": name, "cluster": "main", **labels}
-        found: list[dict[str, Any]] = []
+    def wait_for_alert(self, name: str, **labels: str) -> str:
+        """Wait until this alert fires and no other one is even pending. Return the text of its runbook page."""
+        expected_labels = {"alertname": name, "cluster": "main", **labels}
+        alerts: list[dict[str, Any]] = []
 
-        def alone() -> bool:
-            found[:] = self.prometheus.alerts()
-            return len(found) == 1 and found[0]["state"] == "firing" and wanted.items() <= found[0]["labels"].items()
+        def fires_alone() -> bool:
+            alerts[:] = self.prometheus.alerts()
+            return (
+                len(alerts) == 1 and alerts[0]["state"] == "firing" and expected_labels.items() <= alerts[0]["labels"].items()
+            )
 
         try:
-            wait_for(alone, name, PATIENCE_S, every_s=0.2)
+            wait_for(fires_alone, name, TIMEOUT_S, every_s=0.2)
         except AssertionError as error:
-            raise AssertionError(f"{error}; Prometheus has {found}") from None
-        return (ROOT / found[0]["annotations"]["runbook"]).read_text()
+            raise AssertionError(f"{error}; Prometheus has {alerts}") from None
+        return (ROOT / alerts[0]["annotations"]["runbook"]).read_text()
 
-    def follow(self, page: str, heading: str, node: str = "n1", **more: object) -> subprocess.CompletedProcess[str]:
+    def follow(self, page: str, heading: str, node: str = "n1", **extra_variables: object) -> subprocess.CompletedProcess[str]:
         """Run the commands under a heading, with the variables of docs/operations/runbook/README.md."""
         variables = {"SERVER": self.cluster.address, "VOLUME": VOLUME, "MNT": self.cluster.home / MOUNTS[0], "NODE": node}
-        variables |= {"DATA": self.cluster.data(node), "METRICS": self.metrics[node], **more}
+        variables |= {"DATA": self.cluster.data(node), "METRICS": self.metrics[node], **extra_variables}
         env = self.cluster.env | {name: str(value) for name, value in variables.items()}
         env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
         script = ["bash", "-eu", "-o", "pipefail", "-c", commands(page, heading)]
         home = self.cluster.home
         return zygote().run_script(script, env, cwd=home, stdin=subprocess.DEVNULL, capture_output=True)
 
-    def do(self, page: str, heading: str, node: str = "n1", **more: object) -> str:
-        """They must succeed; what they print."""
-        done = self.follow(page, heading, node, **more)
-        assert done.returncode == 0, f"{heading}:\n{done.stdout}{done.stderr}"
-        return done.stdout
+    def must_follow(self, page: str, heading: str, node: str = "n1", **extra_variables: object) -> str:
+        """Run the commands under a heading, assert that they succeed, and return their output."""
+        process = self.follow(page, heading, node, **extra_variables)
+        assert process.returncode == 0, f"{heading}:\n{process.stdout}{process.stderr}"
+        return process.stdout
 
     def recovers(self, page: str, node: str = "n1") -> None:
-        wait_for(lambda: self.follow(page, "Check", node).returncode == 0, "the page's check to pass", PATIENCE_S)
-        wait_for(lambda: not self.prometheus.query('ALERTS{alertstate="firing"}'), "the end", PATIENCE_S, every_s=0.2)
+        wait_for(lambda: self.follow(page, "Check", node).returncode == 0, "the page's check to pass", TIMEOUT_S)
+        wait_for(lambda: not self.prometheus.query('ALERTS{alertstate="firing"}'), "the end", TIMEOUT_S, every_s=0.2)
         for name in MOUNTS:
             write_and_sync(self.cluster.home / name / f"after-{name}", os.urandom(100_000))
 
@@ -95,15 +97,15 @@ class Site:
         """Every alert that has fired at any moment since the last call."""
         since_s, self.checked_s = self.checked_s, time.time()
         expression = f'count_over_time(ALERTS{{alertstate="firing"}}[{int((self.checked_s - since_s) * 1000)}ms])'
-        found = self.prometheus.api("query", query=expression, time=self.checked_s)["result"]
-        return sorted(one["metric"]["alertname"] for one in found)
+        results = self.prometheus.api("query", query=expression, time=self.checked_s)["result"]
+        return sorted(series["metric"]["alertname"] for series in results)
 
 
 def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Process:
     certs = cluster.plan.certs
-    where = ("--data", data, "--name", "m1", "--listen", address, "--certs", certs)
+    options = ("--data", data, "--name", "m1", "--listen", address, "--certs", certs)
     cluster.keelfs("cluster", "certs", "node", "m1", "--host", "127.0.0.1", "--dir", certs)
-    cluster.keelfs("mirror", "create", "--source", cluster.address, *where, "--store", f"file://{cluster.home}/copies")
+    cluster.keelfs("mirror", "create", "--source", cluster.address, *options, "--store", f"file://{cluster.home}/copies")
     mirror = Process(["server", "--data", data, "--metrics", metrics, "--rehearsal-interval", 0], cluster.home / "m1.log")
     mirror.start()
     return mirror
@@ -111,7 +113,10 @@ def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Pr
 
 @contextlib.contextmanager
 def running_site(home: Path) -> Iterator[Site]:
-    """Nodes and store have disks of their own, in memory. So the machine's disk can neither fire an alert nor stall a node."""
+    """Run the cluster, its mounts, a mirror and Prometheus.
+
+    The nodes and the store have their own in-memory disks, so the machine's disk can neither fire an alert nor stall a node.
+    """
     nodes = ("n1", "n2", "n3")
     metrics = {name: f"127.0.0.1:{port}" for name, port in zip((*nodes, "m1", *MOUNTS), free_ports(6, 1), strict=True)}
     with contextlib.ExitStack() as stack:
@@ -152,15 +157,15 @@ def site(module_home: Path) -> Iterator[Site]:
 def programs(site: Site) -> Iterator[list[OSError]]:
     """On each mount a program writes a file and reads the other one's, again and again. Yields their errors."""
     errors: list[OSError] = []
-    ended = threading.Event()
+    stop = threading.Event()
 
-    def work(mine: str, other: str) -> None:
-        top = site.cluster.home / mine
-        while not ended.wait(0.25):
+    def work(own_name: str, other_name: str) -> None:
+        top = site.cluster.home / own_name
+        while not stop.wait(0.25):
             try:
-                write_and_sync(top / mine, os.urandom(100_000))
+                write_and_sync(top / own_name, os.urandom(100_000))
                 with contextlib.suppress(FileNotFoundError):
-                    (top / other).read_bytes()
+                    (top / other_name).read_bytes()
             except OSError as error:
                 errors.append(error)
 
@@ -170,20 +175,22 @@ def programs(site: Site) -> Iterator[list[OSError]]:
     try:
         yield errors
     finally:
-        ended.set()
+        stop.set()
     for thread in threads:
         thread.join()
 
 
-def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
-    """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
+def test_the_alert_rules_pass_promtool_tests_built_from_real_scrapes(home: Path) -> None:
+    """The site is stopped before promtool starts, because a site that is being scraped uses more CPU time than promtool."""
 
     def scrape(address: str, needed: str) -> str:
-        found: list[str] = []
+        responses: list[str] = []
         if "is_leader 0" not in needed:
             wait_for(lambda: "\nkeelfs_health_voters_working" in fetch(f"http://{address}/metrics"), "a verdict", every_s=0.2)
-        wait_for(lambda: found.append(fetch(f"http://{address}/metrics")) or f"\n{needed}" in found[-1], needed, every_s=0.2)
-        return found[-1]
+        wait_for(
+            lambda: responses.append(fetch(f"http://{address}/metrics")) or f"\n{needed}" in responses[-1], needed, every_s=0.2
+        )
+        return responses[-1]
 
     address = f"127.0.0.1:{free_port()}"
     for name in ("single", "site"):
@@ -201,69 +208,69 @@ def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
     promtool("test", "rules", home / "test.yml")
 
 
-def test_the_leader_dies(site: Site) -> None:
+def test_a_dead_leader_fires_its_alert_and_the_runbook_resolves_it(site: Site) -> None:
     with programs(site) as errors:
         leader = site.cluster.leader()
         site.kill(leader)
-        page = site.alert("KeelFSQuorumAtRisk")
-        assert re.search(rf"\b{leader}\b.* does not answer", site.do(page, "Find the cause"))
-        site.do(page, "Start the node by hand", leader)
+        page = site.wait_for_alert("KeelFSQuorumAtRisk")
+        assert re.search(rf"\b{leader}\b.* does not answer", site.must_follow(page, "Find the cause"))
+        site.must_follow(page, "Start the node by hand", leader)
         site.recovers(page)
     assert errors == []
     assert site.fired() == ["KeelFSQuorumAtRisk"]
 
 
-def test_a_disk_is_full(site: Site) -> None:
+def test_a_full_disk_fires_its_alert_and_the_runbook_resolves_it(site: Site) -> None:
     with programs(site) as errors:
         leader = site.cluster.leader()
         fill(site.cluster.data(leader), leave=0)
-        page = site.alert("KeelFSDiskFull", node=leader)
+        page = site.wait_for_alert("KeelFSDiskFull", node=leader)
         ballast = site.cluster.data(leader) / "ballast"
-        assert str(ballast) in site.do(page, "Find the cause", leader)
+        assert str(ballast) in site.must_follow(page, "Find the cause", leader)
         wait_for(lambda: site.follow(page, "Move the leadership").returncode == 0, "a transfer")
-        site.do(page, "Free space", leader, FILE=ballast)
+        site.must_follow(page, "Free space", leader, FILE=ballast)
         site.recovers(page, leader)
     assert {error.errno for error in errors} <= {errno.ENOSPC}
     assert site.fired() == ["KeelFSDiskFull"]
 
 
-def test_the_store_fails(site: Site) -> None:
-    """Its file system turns read-only, as after a disk error."""
+def test_a_failing_store_fires_its_alert_and_the_runbook_resolves_it(site: Site) -> None:
+    """The store's file system becomes read-only, as after a disk error."""
     home = site.cluster.home
     remount = ["mount", "-o", "remount,ro", home / "objects"]
     wait_for(lambda: subprocess.run(remount, capture_output=True, check=False).returncode == 0, "a moment without writers")
     with programs(site) as errors:
-        page = site.alert("KeelFSStoreErrors", volume=VOLUME)
+        page = site.wait_for_alert("KeelFSStoreErrors", volume=VOLUME)
         assert errors
-        assert site.cluster.store in site.do(page, "Find the cause")
-        site.do(page, "Move the volume to another store", STORE=f"file://{home}/spare")
-        site.do(page, "Move the backups too", STORE=f"file://{home}/spare")
+        assert site.cluster.store in site.must_follow(page, "Find the cause")
+        site.must_follow(page, "Move the volume to another store", STORE=f"file://{home}/spare")
+        site.must_follow(page, "Move the backups too", STORE=f"file://{home}/spare")
         site.recovers(page)
     assert site.fired() == ["KeelFSStoreErrors"]
 
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.rotating(2)
-def test_a_majority_dies(site: Site, count: int) -> None:
+def test_a_lost_majority_fires_its_alert_and_the_runbook_resolves_it(site: Site, count: int) -> None:
     leader = site.cluster.leader()
     dead = sorted(site.cluster.nodes, key=lambda name: name != leader)[:count]
     for name in dead:
         site.kill(name)
-    page = site.alert("KeelFSNoLeader")
+    page = site.wait_for_alert("KeelFSNoLeader")
     assert "quorum-at-risk.md#start-the-node" in page
     with ThreadPoolExecutor() as pool:
-        list(pool.map(partial(site.do, (RUNBOOK / "quorum-at-risk.md").read_text(), "Start the node by hand"), dead))
+        list(pool.map(partial(site.must_follow, (RUNBOOK / "quorum-at-risk.md").read_text(), "Start the node by hand"), dead))
     site.recovers(page)
     assert site.fired() == ["KeelFSNoLeader"]
 
 
-def test_every_query_of_the_board_has_data(site: Site) -> None:
+def test_every_query_of_the_grafana_dashboard_has_data(site: Site) -> None:
     values = {"$cluster": "main", "$volume": ".*", "$__rate_interval": "10s"}
 
     def has_data(query: str) -> bool:
         for name, value in values.items():
             query = query.replace(name, value)
-        return any(value != "NaN" for one in site.prometheus.history(query, site.began_s) for _, value in one["values"])
+        return any(value != "NaN" for series in site.prometheus.history(query, site.began_s) for _, value in series["values"])
 
     # No alert has fired if this test runs alone.
     waiting = [(title, query) for title, query in QUERIES if not has_data(query) and not query.startswith("ALERTS")]
@@ -296,15 +303,15 @@ def test_every_query_of_the_board_has_data(site: Site) -> None:
         ("mirror-lapsed", ("Find the cause",)),
     ],
 )
-def test_commands_of_other_pages_run(site: Site, name: str, headings: tuple[str, ...]) -> None:
-    """On the healthy cluster."""
+def test_the_commands_of_the_remaining_runbook_pages_succeed(site: Site, name: str, headings: tuple[str, ...]) -> None:
+    """These commands run against the healthy cluster, without their fault."""
     cluster = site.cluster
     (cluster.home / "a/team").mkdir(exist_ok=True)
     if not (cluster.plan.certs / "guest.crt").exists():
         cluster.keelfs("cluster", "certs", "client", "guest", "--dir", cluster.plan.certs)
-    more = {"DIRECTORY": "team", "SIZE": "2TiB", "OWNER": "1000", "NAME": "guest", "CERTS": cluster.plan.certs}
-    more["STORE"] = f"file://{cluster.home}/backups-of-{name}"
+    variables = {"DIRECTORY": "team", "SIZE": "2TiB", "OWNER": "1000", "NAME": "guest", "CERTS": cluster.plan.certs}
+    variables["STORE"] = f"file://{cluster.home}/backups-of-{name}"
     if name == "mirror-behind":
-        more |= {"SERVER": site.mirror, "SOURCE": cluster.address}
+        variables |= {"SERVER": site.mirror, "SOURCE": cluster.address}
     for heading in headings:
-        site.do((RUNBOOK / f"{name}.md").read_text(), heading, **more)
+        site.must_follow((RUNBOOK / f"{name}.md").read_text(), heading, **variables)

@@ -19,8 +19,8 @@ PATHS = [page.path for page in PAGES if not page.below and page.path != "/kubern
 
 
 @pytest.mark.full
-def test_all_views_agree(home: Path) -> None:
-    def agree(level: str, code: int, kinds: set[str]) -> None:
+def test_commands_dashboard_and_metrics_report_the_same_health(home: Path) -> None:
+    def assert_all_report(level: str, code: int, kinds: set[str]) -> None:
         def exported() -> bool:
             text = "".join(fetch(f"http://{metrics[name]}/metrics") for name, node in cluster.nodes.items() if node.runs)
             findings = set(re.findall(r'keelfs_health_finding\{kind="(.*?)"', text))
@@ -30,13 +30,13 @@ def test_all_views_agree(home: Path) -> None:
             wait_for(exported, f"metrics with {kinds}", every_s=0.5)
         for path in PATHS if level != "down" else ("/", "/nodes", "/backups"):
             wait_for(lambda path=path: f'class="health {level}"' in visitor.get(path).body, f"{level} at {path}", every_s=0.5)
-        checked = cluster.keelfs("status", "--check", "--json", cluster.address, check=False)
-        problems = json.loads(checked.stdout)["problems"]
-        assert (checked.returncode, {problem["kind"] for problem in problems}) == (code, kinds)
+        status = cluster.keelfs("status", "--check", "--json", cluster.address, check=False)
+        problems = json.loads(status.stdout)["problems"]
+        assert (status.returncode, {problem["kind"] for problem in problems}) == (code, kinds)
         assert cluster.keelfs("status", cluster.address).stdout.startswith(f"{level}: ")
         doctor = json.loads(cluster.keelfs("doctor", cluster.address, "--json", check=False).stdout)["findings"]
-        shown = [finding["text"] for finding in doctor if finding["check"] == "health" and finding["status"] != "ok"]
-        assert shown == [problem["text"] for problem in problems]
+        doctor_texts = [finding["text"] for finding in doctor if finding["check"] == "health" and finding["status"] != "ok"]
+        assert doctor_texts == [problem["text"] for problem in problems]
 
     with Cluster(home, 3, ("--rehearsal-interval", 0)) as cluster:
         metrics = {name: f"127.0.0.1:{port}" for name, port in zip(cluster.nodes, free_ports(3, 1), strict=True)}
@@ -45,12 +45,12 @@ def test_all_views_agree(home: Path) -> None:
         cluster.start()
         with dashboard(home / "dashboard.log", cluster.address, *options_of(cluster.plan.certs, "admin")) as served:
             visitor = Visitor(served.origin).log_in(token_of(cluster.plan.certs, "admin"))
-            agree("ok", 0, set())
+            assert_all_report("ok", 0, set())
             (cluster.data("n2") / "broken").symlink_to("/dev/full")
             (cluster.data("n2") / "broken").replace(cluster.data("n2") / "state/probe")
-            agree("degraded", 3, {"disk-failing"})
+            assert_all_report("degraded", 3, {"disk-failing"})
             cluster.nodes["n2"].kill()
-            agree("degraded", 3, {"node-silent"})
+            assert_all_report("degraded", 3, {"node-silent"})
             cluster.nodes["n3"].kill()
             wait_for(lambda: not cluster.view().leader, "the leader to step down")
-            agree("down", 11, {"no-leader", "node-silent"})
+            assert_all_report("down", 11, {"no-leader", "node-silent"})

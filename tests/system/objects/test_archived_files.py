@@ -1,4 +1,7 @@
-"""What programs and commands do with a file whose objects are archived. The metadata does not know it, as after a restore."""
+"""How programs and commands handle a file whose objects are archived.
+
+The metadata does not record that they are archived, as after a restore.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def assert_archived(path: Path, flags: int = 0, offset: int = 0) -> None:
     assert caught.value.errno == errno.ENOMEDIUM
 
 
-def test_a_read_fails_and_the_log_names_the_file(site: Cluster) -> None:
+def test_reading_an_archived_file_fails_and_the_log_names_the_file(site: Cluster) -> None:
     cold = site.mountpoint / "old/cold"
     assert_archived(cold)
     assert_archived(cold, os.O_DIRECT)
@@ -68,9 +71,9 @@ def test_a_read_fails_and_the_log_names_the_file(site: Cluster) -> None:
     mapping = "import mmap; mmap.mmap(0, 0, prot=mmap.PROT_READ)[0]"
     with cold.open() as file:
         assert subprocess.call([sys.executable, "-c", mapping], stdin=file, cwd=site.home) == -signal.SIGBUS
-    warmed = site.keelfs("warmup", cold.parent, check=False)
-    assert warmed.returncode
-    assert RECALL in warmed.stderr
+    warmup = site.keelfs("warmup", cold.parent, check=False)
+    assert warmup.returncode
+    assert RECALL in warmup.stderr
 
 
 def test_an_archived_file_can_be_cloned_and_written(site: Cluster) -> None:
@@ -83,13 +86,13 @@ def test_an_archived_file_can_be_cloned_and_written(site: Cluster) -> None:
     with clone.open("rb", buffering=0) as file:
         assert os.pread(file.fileno(), 4096, 8192) + os.pread(file.fileno(), 9, 1 << 20) == b"x" * 4096 + b"end"
     assert_archived(clone, offset=4096)
-    compacted = site.keelfs("compact", clone, check=False)
-    assert compacted.returncode
-    assert RECALL in compacted.stderr
+    compaction = site.keelfs("compact", clone, check=False)
+    assert compaction.returncode
+    assert RECALL in compaction.stderr
     clone.unlink()
 
 
-def test_a_copy_fails_like_a_read(site: Cluster) -> None:
+def test_copying_an_archived_file_fails_like_reading_it(site: Cluster) -> None:
     copy = site.mountpoint / "copy"
     assert (
         "No medium"
@@ -101,7 +104,7 @@ def test_a_copy_fails_like_a_read(site: Cluster) -> None:
     copy.unlink()
 
 
-def test_a_copy_reads_one_sample_even_from_the_trash(home: Path) -> None:
+def test_copy_file_range_probes_only_one_segment_even_for_a_trashed_file(home: Path) -> None:
     with StrictS3().running() as s3, Cluster(home, store=place(s3), env=CREDENTIALS) as cluster:
         cluster.start("--trash-days", 1)
         (file := cluster.mount("writer") / "file").write_bytes(DATA * 2)
@@ -116,35 +119,35 @@ def test_a_copy_reads_one_sample_even_from_the_trash(home: Path) -> None:
         assert all(int(last) - int(first) < 64 << 10 for first, last in ranges)
 
 
-def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: StrictS3) -> None:
-    found = answer(site, "fsck", "--deep", "--repair", "--yes", site.url)
-    assert (found["clean"], found["archived"], found["unread"]) == (True, 1, 1)
-    assert RECALL in str(found["repair"]["remarks"])
+def test_fsck_counts_archived_objects_and_does_not_treat_them_as_damage(site: Cluster, s3: StrictS3) -> None:
+    report = answer(site, "fsck", "--deep", "--repair", "--yes", site.url)
+    assert (report["clean"], report["archived"], report["unread"]) == (True, 1, 1)
+    assert RECALL in str(report["repair"]["remarks"])
     site.keelfs("gc", site.url, "--delete")
     assert "GLACIER" in s3.bucket.classes().values()
 
 
-def test_rehearsals_pass_and_exports_and_mirrors_say_what_they_skip(site: Cluster, s3: StrictS3) -> None:
+def test_rehearsals_pass_and_exports_and_mirrors_report_skipped_archived_data(site: Cluster, s3: StrictS3) -> None:
     site.keelfs("backup", "verify", site.address)
-    exported = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
-    assert exported.returncode
-    assert RECALL in exported.stderr
+    export = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
+    assert export.returncode
+    assert RECALL in export.stderr
     assert list(s3.bucket.classes("out/")) == ["out/warm"]
     with site.mirror("far", "--store", f"file://{site.home}/copies") as far:
         far.server.start()
         wait_for(lambda: "1 archived blocks" in far.keelfs("mirror", "status", far.address, check=False).stdout, "the status")
-        copied = far.keelfs("mirror", "copy", far.address, "--json", check=False)
-        assert copied.returncode
-        assert RECALL in copied.stderr
-        assert json.loads(copied.stdout)["lost"] == []
+        mirror_copy = far.keelfs("mirror", "copy", far.address, "--json", check=False)
+        assert mirror_copy.returncode
+        assert RECALL in mirror_copy.stderr
+        assert json.loads(mirror_copy.stdout)["lost"] == []
 
 
-def test_prices_are_set_and_removed(site: Cluster) -> None:
+def test_storage_class_prices_can_be_set_and_removed(site: Cluster) -> None:
     site.keelfs("volume", "set", site.url, "--price", "GLACIER=0.5", "--price", "STANDARD=2")
     assert answer(site, "volume", "set", site.url, "--price", "STANDARD=")["settings"]["prices"] == {"GLACIER": 0.5}
 
 
-def test_gateways_refuse_with_a_status(site: Cluster) -> None:
+def test_gateways_refuse_to_read_or_copy_an_archived_file(site: Cluster) -> None:
     (keys := Keys(site)).add("team")
     with Gateway(keys) as gateway:
         with refused("InvalidObjectState"):
@@ -159,7 +162,7 @@ def test_gateways_refuse_with_a_status(site: Cluster) -> None:
 
 
 @pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "64MiB")])
-def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
+def test_cache_group_and_passthrough_mounts_report_archived_files(site: Cluster, options: tuple[str, ...]) -> None:
     names = [f"{options[0][2:]}{number}" for number in range(2)]
     for mount in [site.mount(name, *options) for name in names]:
         assert_archived(mount / "old/cold")
@@ -174,15 +177,15 @@ def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
         site.unmount(name)
 
 
-def test_a_move_to_another_store_waits_for_the_recall(site: Cluster, s3: StrictS3) -> None:
-    """This test comes last, because it ends the archive."""
+def test_a_move_to_another_store_is_refused_until_archived_data_is_recalled(site: Cluster, s3: StrictS3) -> None:
+    """Keep this test last, because it takes the objects out of the archive class."""
     with site.admin() as client:
         with pytest.raises(ClientError, match="has archived data"):
             move(client, VOLUME, place(s3, "second"), print, settle_s=0)
         with pytest.raises(ClientError, match="1 blocks are archived"):
             move(client, VOLUME, place(s3, "second"), print, force=True, settle_s=0)
-        found = answer(site, "fsck", "--deep", site.url)
-        assert (found["clean"], found["unread"]) == (True, 1)
+        report = answer(site, "fsck", "--deep", site.url)
+        assert (report["clean"], report["unread"]) == (True, 1)
         assert_archived(site.mountpoint / "old/cold")
         s3.bucket.set_class("STANDARD")
         move(client, VOLUME, place(s3, "second"), print, settle_s=0)

@@ -34,8 +34,10 @@ def run(cluster: Cluster, *words: object) -> Any:
 
 @pytest.mark.parametrize("name", EMULATED)
 @pytest.mark.rotating(len(EMULATED))
-def test_obstore_moves_the_bytes(emulators: Emulators, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The contract would pass without it."""
+def test_obstore_handles_puts_gets_and_deletes_without_our_http_client(
+    emulators: Emulators, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The contract tests of the stores would pass even if obstore were never used."""
     option = {"minio": "REDUCED_REDUNDANCY", "azurite": "Cool", "gcs": "NEARLINE"}[name]
     with closing(open_store(f"{emulators.new_bucket(name, monkeypatch)}&storage_class={option}")) as store:
         for _ in range(2):  # the second upload finds the checksum that the store verifies
@@ -52,23 +54,23 @@ def test_minio_verifies_a_crc64_and_refuses_damage(emulators: Emulators, monkeyp
     for variable, value in emulators.env.items():
         monkeypatch.setenv(variable, value)
     make_store(url := f"s3://plain?endpoint=http://127.0.0.1:{emulators.start_minio()}")
-    send, seen = Http.send, []
+    send, methods = Http.send, []
 
     def damaging(self: Http, method: str, url: str, doing: str, headers: Any, body: Any, most: int) -> Any:
-        seen.append(method)
+        methods.append(method)
         return send(self, method, url, doing, headers, [b"dama"] if doing == "write first" else body, most)
 
     with closing(open_store(url)) as store, mock.patch.object(Http, "send", damaging):
         with pytest.raises(ObjectStoreError, match="Mismatch"):
             once(lambda: store.put("first", [b"data"]))
         assert list(store.list("")) == []
-        seen.clear()
+        methods.clear()
         store.put("second", [DATA])
-        assert seen == ["PUT"]  # the wrong checksum, which left nothing to delete
+        assert methods == ["PUT"]  # the probe with a wrong checksum, which left nothing to delete
         assert store.get("second") == DATA
 
 
-def test_googles_library_signs_the_same(emulators: Emulators, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gcs_signed_urls_equal_those_of_googles_library(emulators: Emulators, monkeypatch: pytest.MonkeyPatch) -> None:
     emulators.new_bucket("gcs", monkeypatch)
     bucket = BucketUrl.of("gs://bucket/ä b?storage_class=NEARLINE")
     headers = bucket.put_headers(5)
@@ -85,15 +87,16 @@ print(sign(key, {urlsplit(ours).path!r}, 300, method="PUT", headers={headers}, _
 
 @pytest.mark.parametrize("name", EMULATED)
 @pytest.mark.rotating(len(EMULATED))
-def test_a_volume_with_exports_and_imports(
+def test_export_and_import_round_trip_on_each_emulated_cloud(
     emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, lake = (emulators.new_bucket(name, monkeypatch) for _ in range(2))
-    wanted = {"empty": b"", "a b é+%20?": b"small", "large": DATA[: 5 << 20] if name == "gcs" else DATA}  # no parts there
+    # No multipart upload on gcs.
+    files = {"empty": b"", "a b é+%20?": b"small", "large": DATA[: 5 << 20] if name == "gcs" else DATA}
     with Cluster(home, store=store, env=emulators.env) as cluster:
         cluster.start_mounted("--cache-size", 0)
         (top := cluster.mountpoint / "out").mkdir()
-        for file, data in wanted.items():
+        for file, data in files.items():
             (top / file).write_bytes(data)
         assert run(cluster, "export", top, lake)["copied"]["files"] == 3
         assert run(cluster, "export", top, lake)["unchanged"]["files"] == 3
@@ -104,35 +107,37 @@ def test_a_volume_with_exports_and_imports(
             f"{lake.partition('?')[0]}/large"
         ]
         for folder in ("copy", "shared"):
-            assert {one.name: one.read_bytes() for one in (cluster.mountpoint / folder).iterdir()} == wanted
+            assert {path.name: path.read_bytes() for path in (cluster.mountpoint / folder).iterdir()} == files
             assert (cluster.mountpoint / folder / "large").stat().st_mtime_ns == (top / "large").stat().st_mtime_ns
         run(cluster, "gc", cluster.url, "--delete", "--older-than", "0s")
         assert run(cluster, "fsck", cluster.url, "--deep")["clean"]
         with closing(open_store(lake)) as other:
-            other.put("large", [wanted["large"][::-1]])
-        if name != "gcs":  # there, the version is gone with the object
+            other.put("large", [files["large"][::-1]])
+        if name != "gcs":  # on gcs, replacing the object also removes the referenced version
             assert "replaced" in cluster.keelfs("fsck", cluster.url, check=False).stdout
 
 
 @pytest.mark.parametrize("name", EMULATED)
 @pytest.mark.rotating(len(EMULATED))
-def test_presigned_urls(emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_presigned_access_works_on_s3_and_gcs_and_is_refused_on_azure(
+    emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     option = "&storage_class=REDUCED_REDUNDANCY" if name == "minio" else ""
     with Cluster(home, store=emulators.new_bucket(name, monkeypatch) + option, env=emulators.env) as cluster:
         cluster.server.env = cluster.env
         cluster.start()
-        done = cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned", check=False)
+        process = cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned", check=False)
         if name == "azurite":
-            assert "cannot limit the size of an upload" in done.stderr
+            assert "cannot limit the size of an upload" in process.stderr
             return
-        assert done.returncode == 0, done.stderr
+        assert process.returncode == 0, process.stderr
         (cluster.mount("one", "--cache-size", 0) / "f").write_bytes(DATA)
         assert (cluster.mount("two", "--cache-size", 0) / "f").read_bytes() == DATA
 
 
 @pytest.mark.parametrize("name", EMULATED)
 @pytest.mark.rotating(len(EMULATED))
-def test_the_bucket_alone_brings_a_cluster_back(
+def test_a_lost_cluster_is_restored_from_its_bucket_alone(
     emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Cluster(home, store=(store := emulators.new_bucket(name, monkeypatch)), env=emulators.env) as cluster:
@@ -151,15 +156,15 @@ def test_the_bucket_alone_brings_a_cluster_back(
         assert (cluster.mount("old", url=cluster.url_of("old")) / "f").read_bytes() == DATA
 
 
-def test_a_mirror_in_another_cloud(emulators: Emulators, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    source, own = (emulators.new_bucket(name, monkeypatch) for name in ("azurite", "gcs"))
-    with Cluster(home, store=source, env=emulators.env) as cluster, closing(open_store(own)) as copies:
+def test_a_mirror_copies_the_data_to_another_cloud(emulators: Emulators, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, mirror_store = (emulators.new_bucket(name, monkeypatch) for name in ("azurite", "gcs"))
+    with Cluster(home, store=source, env=emulators.env) as cluster, closing(open_store(mirror_store)) as copies:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(DATA)
-        with cluster.mirror("m1", "--store", own) as mirror:
+        with cluster.mirror("m1", "--store", mirror_store) as mirror:
             mirror.server.env = cluster.env
             mirror.server.start()
-            wait_for(lambda: sum(one.size for one in copies.list("test/chunks/")) > len(DATA), "the copies")
+            wait_for(lambda: sum(entry.size for entry in copies.list("test/chunks/")) > len(DATA), "the copies")
             assert run(cluster, "fsck", mirror.url_of("test"), "--deep")["clean"]
 
 
@@ -173,4 +178,8 @@ def test_a_mount_uploads_into_the_class_of_a_policy(
         cluster.start("--data-access", access, "--trash-days", 1)
         cluster.keelfs("policy", "set", cluster.url, f"write={wanted}", "--yes")
         (cluster.mount("mnt") / "file").write_bytes(DATA)
-        assert [store.state_of(one.key).storage_class == wanted for one in store.list("test/chunks/")] == [True, True, False]
+        assert [store.state_of(entry.key).storage_class == wanted for entry in store.list("test/chunks/")] == [
+            True,
+            True,
+            False,
+        ]

@@ -27,7 +27,7 @@ def _keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.full)])
-def test_move_archive_and_recall(home: Path, nodes: int) -> None:
+def test_a_policy_archives_files_and_a_plain_user_recalls_the_readable_ones(home: Path, nodes: int) -> None:
     with StrictS3().running() as s3, Cluster(home, nodes, store=place(s3)) as site:
         (old := site.start_mounted() / "old").mkdir()
         for name in ("cool", "frozen", "frozen-private"):
@@ -51,16 +51,16 @@ def test_move_archive_and_recall(home: Path, nodes: int) -> None:
         if nodes > 1:
             site.kill(site.leader())
         s3.bucket.finish_restores()
-        done = keelfs_as(USER, "file", "recall", old, check=False)
-        assert done.returncode == ExitCode.DENIED, done.stderr
-        assert "skipped 1 file" in done.stderr
+        recall = keelfs_as(USER, "file", "recall", old, check=False)
+        assert recall.returncode == ExitCode.DENIED, recall.stderr
+        assert "skipped 1 file" in recall.stderr
         assert list(s3.bucket.classes().values()) == ["STANDARD", "STANDARD", "GLACIER"]
         assert (old / "frozen").read_bytes() == DATA
         assert "4 MiB: recently recalled" in site.keelfs("policy", "run", old).stdout
 
 
 @pytest.mark.full
-def test_a_dump_keeps_the_classes_and_a_promoted_mirror_has_its_own(home: Path) -> None:
+def test_a_dump_keeps_storage_classes_but_a_promoted_mirror_has_its_own(home: Path) -> None:
     def state(cluster: Cluster, url: str) -> str:
         return str(answer(cluster, "file", "info", "f", "--url", url)["classes"][0]["state"])
 

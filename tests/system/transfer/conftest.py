@@ -17,7 +17,7 @@ from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes,
 
 @pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.full)])
 def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
-    """Its port."""
+    """The port of the S3 server."""
     if request.param == "moto":
         yield request.getfixturevalue("moto")
         return
@@ -33,13 +33,13 @@ def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
 
 @pytest.fixture
 def gate(server: int) -> Iterator[Gate]:
-    with Gate(server).running() as opened:
-        yield opened
+    with Gate(server).running() as running:
+        yield running
 
 
 @pytest.fixture
 def lake(server: int, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lake]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    with closing(Lake(server, gate.port)) as made:
-        yield made
+    with closing(Lake(server, gate.port)) as bucket:
+        yield bucket

@@ -1,4 +1,4 @@
-"""Which objects are used in place."""
+"""The rules that decide whether an import uses an object in place or copies it."""
 
 from __future__ import annotations
 
@@ -31,26 +31,29 @@ DATA = b"x" * MIB
 
 @pytest.fixture
 def store(lake: Lake, tmp_path: Path) -> Iterator[VolumeStore]:
-    with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}", sources=(lake.url("open"),)))) as opened:
-        yield opened
+    with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}", sources=(lake.url("open"),)))) as volume_store:
+        yield volume_store
 
 
 @pytest.fixture
 def decide(lake: Lake, store: VolumeStore) -> Iterator[Decide]:
-    """For the object open/a, with other fields in its listing, or other `settings`."""
+    """A function that returns the decision for the object open/a.
+
+    Keyword arguments override fields of the object's listing entry, and `settings` overrides volume settings.
+    """
     unused: Any = None
 
-    def run(settings: dict[str, Any] | None = None, **listed: Any) -> Pinned | str:
-        (found,) = next(bucket.pages())
+    def run(settings: dict[str, Any] | None = None, **overrides: Any) -> Pinned | str:
+        (entry,) = next(bucket.pages())
         in_place = InPlace(bucket.place, "v", replace(VolumeSettings(""), **settings or {}), store, unused, threads)
-        return asyncio.run(in_place.decide(found._replace(**listed)))
+        return asyncio.run(in_place.decide(entry._replace(**overrides)))
 
     lake.put("open/a", DATA, mtime="-1.25")
     with closing(ForeignBucket(BucketUrl.of(lake.url()))) as bucket, closing(Workers("transfer", 1)) as threads:
         yield run
 
 
-def test_each_objection_leads_to_a_copy(decide: Decide, gate: Gate) -> None:
+def test_each_obstacle_to_in_place_use_is_reported_as_a_reason_to_copy(decide: Decide, gate: Gate) -> None:
     pinned = decide()
     assert isinstance(pinned, Pinned)
     assert (pinned.size, pinned.mtime_ns, pinned.reference.version) == (MIB, -1_250_000_000, "")
@@ -66,7 +69,9 @@ def test_each_objection_leads_to_a_copy(decide: Decide, gate: Gate) -> None:
     assert decide() == "mounts cannot read it with these credentials"
 
 
-def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: Lake, gate: Gate) -> None:
+def test_a_reference_to_a_version_survives_replacing_and_deleting_the_key(
+    decide: Decide, store: VolumeStore, lake: Lake, gate: Gate
+) -> None:
     lake.s3.put_bucket_versioning(Bucket=lake.name, VersioningConfiguration={"Status": "Enabled"})
     lake.put("open/a", DATA)
     by_version = decide()

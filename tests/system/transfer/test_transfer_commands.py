@@ -43,13 +43,13 @@ class Site:
         self.store = store
 
     def run(self, *arguments: object, code: int = 0) -> Any:
-        done = self.cluster.keelfs(*arguments, "--json", check=False)
-        assert done.returncode == code, done.stdout + done.stderr
-        return json.loads(done.stdout) if done.stdout else done.stderr
+        process = self.cluster.keelfs(*arguments, "--json", check=False)
+        assert process.returncode == code, process.stdout + process.stderr
+        return json.loads(process.stdout) if process.stdout else process.stderr
 
     @contextmanager
     def volume(self, name: str, *options: object) -> Iterator[str]:
-        """Another volume; its URL."""
+        """Create another volume, yield its URL, and destroy it afterwards."""
         self.run("format", url := self.cluster.url_of(name), "--store", self.store.url("store"), *options)
         yield url
         if name in self.cluster.mounts:
@@ -79,7 +79,7 @@ def files(report: dict[str, Any]) -> dict[str, int]:
 
 
 def reasons(report: dict[str, Any]) -> dict[str, int]:
-    return {one["why"]: one["files"] for one in report["reasons"]}
+    return {reason["why"]: reason["files"] for reason in report["reasons"]}
 
 
 def tree(top: Path) -> dict[str, bytes | None]:
@@ -91,31 +91,36 @@ def is_part(number: int, request: Call) -> bool:
 
 
 @contextmanager
-def held(site: Site, gate: Gate, at: Callable[[Call], bool], *words: object) -> Iterator[tuple[Child, threading.Event]]:
-    """Start a command, and wait until it makes such a request. Those wait for the event, or the end of the context."""
-    reached, go_on = threading.Event(), threading.Event()
+def paused_command(
+    site: Site, gate: Gate, matches: Callable[[Call], bool], *arguments: object
+) -> Iterator[tuple[Child, threading.Event]]:
+    """Start a command, and wait until it makes a request for which `matches` is true. Yield the process and an event.
+
+    Matching requests are blocked until the event is set or the context ends.
+    """
+    reached, resume = threading.Event(), threading.Event()
 
     def hold(request: Call) -> None:
-        if at(request):
+        if matches(request):
             reached.set()
-            go_on.wait(2 * DEADLINE_S)
+            resume.wait(2 * DEADLINE_S)
 
     gate.fault = hold
-    with open(os.devnull, "r+b") as nothing, open(site.cluster.home / "held.log", "wb") as log:
-        child = zygote().start(list(map(str, words)), site.cluster.env, "", (nothing.fileno(), log.fileno(), log.fileno()))
+    with open(os.devnull, "r+b") as devnull, open(site.cluster.home / "held.log", "wb") as log:
+        child = zygote().start(list(map(str, arguments)), site.cluster.env, "", (devnull.fileno(), log.fileno(), log.fileno()))
     try:
         wait_for(lambda: reached.is_set() or child.poll() is not None, "the request")
         assert reached.is_set(), site.cluster.log("held")
-        yield child, go_on
+        yield child, resume
     finally:
         child.send_signal(signal.SIGKILL)
         child.wait()
-        go_on.set()
+        resume.set()
 
 
-def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> None:
-    wanted = {"empty": b"", "a b/é+%20?": b"small", "a b/deep/large": LARGE}
-    for number, (name, data) in enumerate(wanted.items()):
+def test_a_tree_survives_an_export_and_import_round_trip(site: Site, lake: Lake, top: Path) -> None:
+    expected = {"empty": b"", "a b/é+%20?": b"small", "a b/deep/large": LARGE}
+    for number, (name, data) in enumerate(expected.items()):
         (path := top / "out" / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(data)
         os.utime(path, ns=(0, (number - 1) * 1_234_567_890_123_456_789))
@@ -125,7 +130,7 @@ def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> No
     assert lake.sizes("") == {}
     report = site.run("export", top / "out", lake.url("p"))
     assert reasons(report) == {"an empty directory": 1}
-    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == expected
     assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 1}
 
     back = f"{site.cluster.url}/{top.name}/new/back"
@@ -133,31 +138,31 @@ def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> No
     assert not (top / "new").exists()
     assert site.run("import", lake.url("p"), back)["copied"] == {"files": 3, "bytes": len(LARGE) + 5}
     assert tree(top / "new/back") == before
-    assert all((top / "new/back" / name).stat().st_mtime_ns == (top / "out" / name).stat().st_mtime_ns for name in wanted)
+    assert all((top / "new/back" / name).stat().st_mtime_ns == (top / "out" / name).stat().st_mtime_ns for name in expected)
     assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
 
 
 @pytest.mark.full
-def test_small_files_share_objects(site: Site, lake: Lake, top: Path) -> None:
-    wanted = {f"{number % 2}/{number}": LARGE[number : 5000 + 2000 * number] for number in range(20)}
-    for name, data in wanted.items():
+def test_imported_small_files_are_packed_into_shared_objects(site: Site, lake: Lake, top: Path) -> None:
+    expected = {f"{number % 2}/{number}": LARGE[number : 5000 + 2000 * number] for number in range(20)}
+    for name, data in expected.items():
         lake.put(f"p/{name}", data, mtime="7")
     site.run("import", lake.url("p"), top)
-    assert tree(top) == wanted | {"0": None, "1": None}
-    assert {(top / name).stat().st_mtime for name in wanted} == {7}
+    assert tree(top) == expected | {"0": None, "1": None}
+    assert {(top / name).stat().st_mtime for name in expected} == {7}
     with site.cluster.admin() as client:
-        replies = [client.inode_info("test", ino=(top / name).stat().st_ino) for name in wanted]
-    assert len({extent.slice for reply in replies for extent in reply.chunks[0].extents}) < len(wanted)
+        replies = [client.inode_info("test", ino=(top / name).stat().st_ino) for name in expected]
+    assert len({extent.slice for reply in replies for extent in reply.chunks[0].extents}) < len(expected)
 
 
-def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> None:
+def test_import_and_export_replace_nothing_without_overwrite(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", b"object")
     top.mkdir()
     (top / "file").write_bytes(b"a file")
     (top / "file").chmod(0o600)
     os.utime(top / "file", (5, 5))
-    for words in (("import", lake.url("p"), top), ("export", top, lake.url("p"))):
-        assert "--overwrite" in site.run(*words, code=3)["failures"][0]["why"]
+    for arguments in (("import", lake.url("p"), top), ("export", top, lake.url("p"))):
+        assert "--overwrite" in site.run(*arguments, code=3)["failures"][0]["why"]
     assert (lake.get("p/file"), tree(top)) == (b"object", {"file": b"a file"})
     site.run("import", lake.url("p/file"), top, "--overwrite")  # one object
     assert (tree(top), (top / "file").stat().st_mode & 0o777) == ({"file": b"object"}, 0o600)
@@ -169,7 +174,7 @@ def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> 
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
+def test_import_and_export_explain_common_mistakes(site: Site, lake: Lake, top: Path) -> None:
     assert "order of the arguments" in site.run("import", top, lake.url(), code=2)
     assert "no such bucket" in site.run("import", lake.url().replace("lake-", "none-"), top, code=1)
     assert "no such bucket" in site.run("export", top.parent, lake.url().replace("lake-", "none-"), code=1)
@@ -179,7 +184,7 @@ def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
 
 
 @only_moto
-def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) -> None:
+def test_no_imported_key_escapes_the_target_directory(site: Site, lake: Lake, top: Path) -> None:
     (top / "in").mkdir(parents=True)
     (top / "outside").mkdir()
     (top / "in/link").symlink_to("../outside")
@@ -188,14 +193,14 @@ def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) ->
         lake.put(f"p/{key}", b"data")
     lake.put("p/folder/", b"")
     report = site.run("import", lake.url("p"), top / "in", "--overwrite", code=3)
-    assert {one["name"].partition("/p/")[2] for one in report["failures"]} == bad
+    assert {failure["name"].partition("/p/")[2] for failure in report["failures"]} == bad
     good = {"in/both.txt": b"data", "in/both/good": b"data"}
     assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
 
 
 @pytest.mark.full
 @only_moto
-def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
+def test_a_tenants_symlink_in_the_import_or_export_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
     (top / "victim/data").mkdir(parents=True)
     (top / "victim/data/secret").write_bytes(b"secret")
     (top / "tenant").mkdir()
@@ -209,7 +214,7 @@ def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake
 
 @pytest.mark.full
 @only_moto
-def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
+def test_export_copies_or_reports_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
     top.mkdir()
     for name in ("empty", "inline", "packed", "fifo", "socket", "device", "symlink", "dangling", "loop", "hard-link"):
         KINDS[name](top / name)
@@ -273,46 +278,50 @@ def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, 
     url, token = f"{site.cluster.url}/{top.name}/tenant", site.cluster.home / f"{top.name}.token"
     site.cluster.keelfs("token", "create", url, "--out", token)
     report = site.run("export", f"{url}/out", lake.url("p"), "--token-file", token, code=3)
-    assert {one["name"]: links[one["name"]][1] in one["why"] for one in report["failures"]} == dict.fromkeys(links, True)
+    assert {failure["name"]: links[failure["name"]][1] in failure["why"] for failure in report["failures"]} == dict.fromkeys(
+        links, True
+    )
     assert lake.sizes("p/") == {"file": 4, "inside": 4}
 
 
 @pytest.mark.full
-def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+def test_a_killed_import_leaves_no_partial_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/done", b"done")
     lake.put("p/large", LARGE)
-    words = ("import", lake.url("p"), top)
-    with held(site, gate, partial(is_part, 1), *words):
+    arguments = ("import", lake.url("p"), top)
+    with paused_command(site, gate, partial(is_part, 1), *arguments):
         wait_for((top / "done").exists, "the small file")
     assert tree(top) == {"done": b"done"}
-    assert files(site.run(*words)) == {"copied": 1, "unchanged": 1}
+    assert files(site.run(*arguments)) == {"copied": 1, "unchanged": 1}
     assert tree(top) == {"done": b"done", "large": LARGE}
 
 
 def attributes(top: Path) -> dict[str, object]:
-    """Without the times of directories, which are those of the import."""
+    """Return the attributes of each path. Directory mtimes are left out, because they depend on when the import ran."""
 
-    def of(path: Path) -> object:
-        found, xattrs = path.stat(), {name: os.getxattr(path, name) for name in os.listxattr(path)}
-        return found.st_mode, found.st_uid, found.st_gid, found.st_nlink, xattrs, path.is_file() and found.st_mtime_ns
+    def attributes_of(path: Path) -> object:
+        status, xattrs = path.stat(), {name: os.getxattr(path, name) for name in os.listxattr(path)}
+        return status.st_mode, status.st_uid, status.st_gid, status.st_nlink, xattrs, path.is_file() and status.st_mtime_ns
 
-    return {str(path.relative_to(top)): of(path) for path in (top, *top.rglob("*"))}
+    return {str(path.relative_to(top)): attributes_of(path) for path in (top, *top.rglob("*"))}
 
 
-def in_parts(site: Site, *words: object, parts: tuple[int, ...] = (0, 1, 2)) -> list[Any]:
-    """The reports of these parts of three, which run at once."""
+def in_parts(site: Site, *arguments: object, parts: tuple[int, ...] = (0, 1, 2)) -> list[Any]:
+    """Run the given parts (out of three) of a command concurrently, and return their reports."""
     with ThreadPoolExecutor() as pool:
-        done = pool.map(lambda index: site.cluster.keelfs(*words, "--part", f"{index}/3", "--json", check=False), parts)
-        return [json.loads(one.stdout or json.dumps(one.stderr)) for one in done]
+        processes = pool.map(
+            lambda index: site.cluster.keelfs(*arguments, "--part", f"{index}/3", "--json", check=False), parts
+        )
+        return [json.loads(process.stdout or json.dumps(process.stderr)) for process in processes]
 
 
 def total(reports: list[Any]) -> Counter[str]:
-    return sum((Counter(files(one)) for one in reports), Counter())
+    return sum((Counter(files(report)) for report in reports), Counter())
 
 
 @pytest.mark.full
 @only_moto
-def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
+def test_an_import_in_three_parts_equals_a_single_import_even_after_a_kill(
     site: Site, lake: Lake, gate: Gate, top: Path
 ) -> None:
     assert Part(0, 3).owns(b"a/large")
@@ -327,11 +336,11 @@ def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
     ).items():
         lake.put(f"p/{key}", data, mtime=str(len(data)))
     whole = site.run("import", lake.url("p"), top / "one/in", code=3)
-    words = ("import", lake.url("p"), top / "three/in")
-    with held(site, gate, lambda request: request.path.endswith("/a/large"), *words, "--part", "0/3"):
-        others = in_parts(site, *words, parts=(1, 2))
+    arguments = ("import", lake.url("p"), top / "three/in")
+    with paused_command(site, gate, lambda request: request.path.endswith("/a/large"), *arguments, "--part", "0/3"):
+        others = in_parts(site, *arguments, parts=(1, 2))
     assert not (top / "three/in/a/large").exists()
-    counts = total([*others, *in_parts(site, *words, parts=(0,))])
+    counts = total([*others, *in_parts(site, *arguments, parts=(0,))])
     assert (tree(top / "three"), attributes(top / "three")) == (tree(top / "one"), attributes(top / "one"))
     assert files(whole) == {"copied": counts["copied"] + counts["unchanged"], "failed": counts["failed"]}
     assert files(whole) == {"copied": 11, "failed": 2}
@@ -341,16 +350,16 @@ def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
 @pytest.mark.rotating(2)
 def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, top: Path) -> None:
     (top / "a/empty").mkdir(parents=True)
-    wanted = {f"a/{number}": b"%d" % number for number in range(12)}
-    for name, data in wanted.items():
+    expected = {f"a/{number}": b"%d" % number for number in range(12)}
+    for name, data in expected.items():
         (top / name).write_bytes(data)
     (top / "hard").hardlink_to(top / "a/1")
     (top / "soft").symlink_to("a/2")
     os.mkfifo(top / "fifo")
     reports = in_parts(site, "export", top, lake.url("p"))
     assert total(reports) == {"copied": 14, "left_out": 1, "failed": 1}
-    assert all(one["copied"]["files"] for one in reports)
-    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted | {"hard": b"1", "soft": b"2"}
+    assert all(report["copied"]["files"] for report in reports)
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == expected | {"hard": b"1", "soft": b"2"}
     assert total(in_parts(site, "export", top / "hard", lake.url("one"))) == {"copied": 1}
     assert total(in_parts(site, "import", lake.url("one/hard"), top / "back")) == {"copied": 1}
 
@@ -358,24 +367,24 @@ def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, t
 @pytest.mark.full
 @pytest.mark.rotating(2)
 def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
-    wanted = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
-    for name, data in wanted.items():
+    expected = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
+    for name, data in expected.items():
         lake.put(f"p/{name}", data)
     assert total(in_parts(site, "import", lake.url("p"), top / "new/in")) == {"copied": 120}
-    assert {name: data for name, data in tree(top / "new/in").items() if data} == wanted
+    assert {name: data for name, data in tree(top / "new/in").items() if data} == expected
 
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+def test_an_object_that_is_replaced_during_its_import_creates_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/large", LARGE)
-    words = ("import", lake.url("p"), top, "--jobs", 1)
-    with held(site, gate, partial(is_part, 1), *words) as (
+    arguments = ("import", lake.url("p"), top, "--jobs", 1)
+    with paused_command(site, gate, partial(is_part, 1), *arguments) as (
         child,
-        go_on,
+        resume,
     ):
         lake.put("p/large", LARGE[::-1])
-        go_on.set()
+        resume.set()
         assert child.wait() == 3
     assert "has been replaced" in site.cluster.log("held")
     assert tree(top) == {}
@@ -388,20 +397,20 @@ def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Ga
     top.mkdir()
     (top / "large").write_bytes(b"start")
     os.truncate(top / "large", 1 << 30)  # more parts than are read ahead
-    words = ("export", top, lake.url("p"))
+    arguments = ("export", top, lake.url("p"))
     # The upload is started, but its parts do not arrive.
-    with held(site, gate, lambda request: "partNumber" in request.path, *words) as (child, go_on):
+    with paused_command(site, gate, lambda request: "partNumber" in request.path, *arguments) as (child, resume):
         if end == "write":
             os.truncate(top / "large", 9 * MIB)
         else:
             child.send_signal(signal.Signals[end])
         if end != "SIGKILL":
-            go_on.set()
+            resume.set()
         assert child.wait() == {"SIGKILL": -9, "SIGTERM": 130, "write": 3}[end]
         assert (lake.sizes(""), lake.uploads("p/large")) == ({}, end == "SIGKILL")
     if end == "SIGKILL":
         os.truncate(top / "large", 9 * MIB)
-        site.run(*words)
+        site.run(*arguments)
         assert (lake.sizes("p/"), lake.uploads("p/large")) == ({"large": 9 * MIB}, 0)
 
 
@@ -430,10 +439,10 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
     ranges: list[str] = []
     gate.fault = lambda request: (methods.add(request.command), ranges.append(request.headers.get("Range", "")))
     with site.volume("kept", "--trash-days", 0) as url:
-        top = site.mount(url)  # it learns of the source while it runs
+        top = site.mount(url)  # the running mount must pick up the source that is added next
         site.run("volume", "set", url, "--add-source", lake.url("p"))
         assert files(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
-        assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(one) - 1}-{len(one) - 1}" for one in (LARGE, MEDIUM))}
+        assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(data) - 1}-{len(data) - 1}" for data in (LARGE, MEDIUM))}
         assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 5
         assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
         assert site.run("file", "info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
@@ -442,11 +451,11 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
             file.write(b"new")
         os.truncate(top / "cut", 100_000)
         (top / "removed").unlink()
-        wanted = {"large": b"new" + LARGE[3:], "clone": LARGE, "cut": MEDIUM[:100_000], "small": b"small"}
-        assert tree(top) == wanted
-        refused = site.run("export", url, lake.url("p"), "--overwrite", code=3)
-        assert sorted(one["name"] for one in refused["failures"]) == ["cut", "large"]
-        lake.delete("p/clone")  # which that export has added
+        expected = {"large": b"new" + LARGE[3:], "clone": LARGE, "cut": MEDIUM[:100_000], "small": b"small"}
+        assert tree(top) == expected
+        report = site.run("export", url, lake.url("p"), "--overwrite", code=3)
+        assert sorted(failure["name"] for failure in report["failures"]) == ["cut", "large"]
+        lake.delete("p/clone")  # the export above has added this object
         methods.clear()
         site.run("gc", url, "--delete", "--older-than", "0s")
         assert site.run("fsck", url, "--deep")["clean"]
@@ -455,7 +464,7 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
         assert "sources" not in site.run("volume", "set", url, "--remove-source", lake.url("p"))["settings"]
         assert site.run("fsck", url)["clean"]
         site.cluster.unmount("kept")
-        assert tree(site.mount(url)) == wanted
+        assert tree(site.mount(url)) == expected
     assert methods == {"GET"}
     assert lake.sizes("p/") == {"large": len(LARGE), "removed": len(MEDIUM), "cut": len(MEDIUM), "small": 5}
 
@@ -473,13 +482,16 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
             with pytest.raises(OSError, match=os.strerror(errno.EIO)):
                 (top / name).read_bytes()
             assert f"s3://{lake.name}/p/{name} has been {name}" in site.cluster.log("changed")
-        found = site.run("fsck", url, code=4)["findings"]
-        assert sorted((one["number"], *one["paths"]) for one in found) == [("O5", "/deleted"), ("O5", "/replaced")]
+        findings = site.run("fsck", url, code=4)["findings"]
+        assert sorted((finding["number"], *finding["paths"]) for finding in findings) == [
+            ("O5", "/deleted"),
+            ("O5", "/replaced"),
+        ]
 
 
 @pytest.mark.full
 @only_minio
-def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
+def test_an_object_larger_than_a_chunk_is_imported_in_place_or_copied(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
     assert files(site.run("import", lake.url("p"), top / "in place")) == {"in_place": 1}
@@ -489,7 +501,7 @@ def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
+def test_an_import_into_an_encrypted_volume_always_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
     lake.put("p/packed", b"small")
     site.cluster.keelfs("volume", "key", "create", key := site.cluster.home / "key")
@@ -504,13 +516,18 @@ def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
 @pytest.mark.rotating(2)
 def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> None:
     lake.put("p/file", LARGE)
-    own = site.cluster.home / "own"
-    with site.volume("mirrored") as url, site.cluster.mirror("m1", "--store", f"file://{own}", "--only", "mirrored") as mirror:
+    mirror_store = site.cluster.home / "own"
+    with (
+        site.volume("mirrored") as url,
+        site.cluster.mirror("m1", "--store", f"file://{mirror_store}", "--only", "mirrored") as mirror,
+    ):
         site.run("volume", "set", url, "--add-source", lake.url())
         site.run("import", lake.url("p"), url)
         mirror.server.env = site.cluster.env
         mirror.server.start()
-        wait_for(lambda: [one.stat().st_size for one in own.rglob("*_*_*")] == [REFERENCE_BYTES] * 3, "the references")
+        wait_for(
+            lambda: [path.stat().st_size for path in mirror_store.rglob("*_*_*")] == [REFERENCE_BYTES] * 3, "the references"
+        )
         assert site.run("fsck", mirror.url_of("mirrored"))["clean"]
         site.run("export", mirror.url_of("mirrored"), lake.url("back"))
     assert lake.get("back/file") == LARGE
@@ -518,16 +535,16 @@ def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> N
 
 @pytest.mark.full
 @only_minio
-def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
+def test_an_import_with_presigned_urls_survives_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
     lake.put("p/file", LARGE)
     lake.put("p/packed", LARGE[:9000])
     with closing(Lake(server)) as store, Cluster(home, 3, store=store.url(), env=CREDENTIALS) as cluster:
         cluster.start("--data-access", "presigned")
-        site, words = Site(cluster, store), ("import", lake.url("p"), cluster.url, "--jobs", 1)
+        site, arguments = Site(cluster, store), ("import", lake.url("p"), cluster.url, "--jobs", 1)
         assert "both sources and presigned" in site.run("volume", "set", cluster.url, "--add-source", lake.url(), code=2)
-        with held(site, gate, partial(is_part, 1), *words) as (child, go_on):
+        with paused_command(site, gate, partial(is_part, 1), *arguments) as (child, resume):
             cluster.kill(cluster.leader())
-            go_on.set()
+            resume.set()
             assert child.wait() == 0, cluster.log("held")
         site.run("export", cluster.url, lake.url("back"))
     assert (lake.get("back/file"), lake.get("back/packed")) == (LARGE, LARGE[:9000])
@@ -542,8 +559,8 @@ def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: La
     profiles.write_text("[lake]\naws_access_key_id = stronger\naws_secret_access_key = secret\n")
     gate.refuses = lambda request: "=stronger/" not in request.headers["Authorization"]
     env = {**site.cluster.env, "AWS_SHARED_CREDENTIALS_FILE": str(profiles)}
-    done = keelfs("import", lake.url("p"), top, "--profile", "lake", "--json", env=env)
-    assert reasons(json.loads(done.stdout)) == {"mounts cannot read it with these credentials": 1}
+    process = keelfs("import", lake.url("p"), top, "--profile", "lake", "--json", env=env)
+    assert reasons(json.loads(process.stdout)) == {"mounts cannot read it with these credentials": 1}
     assert tree(top) == {"file": MEDIUM}
 
 

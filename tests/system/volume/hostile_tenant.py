@@ -32,22 +32,22 @@ class Attack:
         self.calls = 0
         self.errors: Counter[str] = Counter()
 
-    def repeat(self, step: Callable[[int], object], most: int = sys.maxsize, *, least: int = 1) -> int:
+    def repeat(self, step: Callable[[int], object], max_calls: int = sys.maxsize, *, least: int = 1) -> int:
         """Call `step` with 0, 1, ... until it fails, or the time is up after `least` calls. Returns how many succeeded."""
-        until_s, done = time.monotonic() + self.phase_s, 0
+        until_s, count = time.monotonic() + self.phase_s, 0
         try:
-            while done < most and (done < least or time.monotonic() < until_s):
-                step(done)
-                done += 1
+            while count < max_calls and (count < least or time.monotonic() < until_s):
+                step(count)
+                count += 1
         except OSError as error:
             self.errors[errno.errorcode[error.errno]] += 1
-        self.calls += done
-        return done
+        self.calls += count
+        return count
 
 
 @contextlib.contextmanager
-def opened(name: str, flags: int = os.O_RDWR | os.O_CREAT, **more: int) -> Iterator[int]:
-    fd = os.open(name, flags, **more)
+def opened(name: str, flags: int = os.O_RDWR | os.O_CREAT, **options: int) -> Iterator[int]:
+    fd = os.open(name, flags, **options)
     try:
         yield fd
     finally:
@@ -147,13 +147,13 @@ def main(top: str, seconds: float) -> None:
         if number >= len(ATTACKS) and time.monotonic() > until_s:
             return
         run, attack = ATTACKS[number % len(ATTACKS)], Attack(seconds / len(ATTACKS))
-        os.mkdir(place := f"{top}/{number}")
-        os.chdir(place)
+        os.mkdir(folder := f"{top}/{number}")
+        os.chdir(folder)
         run(attack)
         os.chdir(top)
         # The leader slows this tenant down, so removing the deepest trees takes a quarter of an hour each on a busy machine.
         with contextlib.suppress(subprocess.TimeoutExpired):
-            subprocess.run(["rm", "-rf", place], check=True, timeout=2 * seconds)
+            subprocess.run(["rm", "-rf", folder], check=True, timeout=2 * seconds)
         print(json.dumps({"attack": run.__name__, "calls": attack.calls, "errors": attack.errors}), flush=True)
 
 

@@ -1,4 +1,4 @@
-"""A dump that no volume was for: so many files, in directories of a thousand, each of one object that does not exist."""
+"""Generates a synthetic dump with 1,000 files per directory. Each file refers to one object, which does not exist."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PER_DIRECTORY = 1000
 
 
 def write(path: Path, files: int, store: str) -> None:
-    """The same bytes for the same arguments."""
+    """Write a dump with `files` files to `path`. The same arguments always give the same bytes."""
     writer, end = dump_frames.FrameWriter(), End()
     header = Header(id=f"made-{files}", volume="made", settings_json=json.dumps({"store": store}), index=1)
     header.nodes_max = files + files // _PER_DIRECTORY + 2
@@ -36,7 +36,7 @@ def write(path: Path, files: int, store: str) -> None:
 
 
 def _nodes(files: int, end: End) -> Iterator[Node]:
-    draw = random.Random(files)
+    rng = random.Random(files)
     directory = 0
     times = {"atime_ns": _THEN_NS, "mtime_ns": _THEN_NS, "ctime_ns": _THEN_NS, "btime_ns": _THEN_NS}
     yield Node(mode=0o40755, **times)
@@ -46,9 +46,9 @@ def _nodes(files: int, end: End) -> Iterator[Node]:
             directory = end.nodes
             yield Node(name=b"dir-%06d" % number, mode=0o40755, **times)
             end.nodes, end.directories, end.names = end.nodes + 1, end.directories + 1, end.names + 1
-        size = draw.randrange(1, 1 << 20)
+        size = rng.randrange(1, 1 << 20)
         chunk = Chunk(extents=struct.pack(">IIQII", 0, size, number + 1, 0, size))
-        times["mtime_ns"] = _THEN_NS + draw.randrange(10**15)
+        times["mtime_ns"] = _THEN_NS + rng.randrange(10**15)
         yield Node(
             parent=directory, name=b"file-%08d" % number, mode=0o100644, uid=7, gid=8, size=size, chunks=[chunk], **times
         )

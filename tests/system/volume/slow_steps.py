@@ -1,7 +1,8 @@
-"""`keelfs mount` that is late with what other mounts have to wait for: the prefix of a command (tests/kit/real/cluster.py).
+"""Runs `keelfs mount` with a delay in each step that other mounts must wait for.
 
-Each of these steps takes DELAY_S longer: dropping the kernel's pages and names, acknowledging that, returning a leased
-directory, and sending what was changed under a lease. Code that does not wait for such a step shows old state.
+Use this program as the prefix of a command (tests/kit/real/cluster.py). Each of these steps takes DELAY_S longer: dropping the
+kernel's pages and names, acknowledging that, returning a leased directory, and sending the changes made under a lease. Code
+that fails to wait for such a step then shows stale state.
 """
 
 from __future__ import annotations
@@ -22,21 +23,21 @@ DELAY_S: Final = 0.02
 
 
 def delay_thread(kind: type) -> None:
-    """Of these objects, which write to the kernel from threads of their own."""
-    begin = kind.__init__  # type: ignore[misc]
+    """Delay each message that instances of `kind` write to the kernel from their own threads."""
+    original_init = kind.__init__  # type: ignore[misc]
 
-    def begin_slow(self: Any, write: Callable[[bytes], Any], *rest: Any) -> None:
+    def slow_init(self: Any, write: Callable[[bytes], Any], *rest: Any) -> None:
         def write_late(message: bytes) -> Any:
             let_pass(DELAY_S, "the injected delay")
             return write(message)
 
-        begin(self, write_late, *rest)
+        original_init(self, write_late, *rest)
 
-    kind.__init__ = begin_slow  # type: ignore[misc]
+    kind.__init__ = slow_init  # type: ignore[misc]
 
 
 def delay(kind: type, method: str) -> None:
-    """Run a method later, in the same order. It returns nothing."""
+    """Patch a method so that each call returns None at once and runs DELAY_S later, in the order of the calls."""
     run = getattr(kind, method)
     setattr(kind, method, lambda *arguments: asyncio.get_running_loop().call_later(DELAY_S, run, *arguments) and None)
 

@@ -1,4 +1,4 @@
-"""A copy of a large file goes on after the death of its mount's process, and sends little twice."""
+"""Copying a large file can resume after the mount's process has died, and uploads little data twice."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ DATA_MIB, HALF_MIB = 96, 48
 
 @pytest.mark.parametrize("takeover", [False, True], ids=["rsync", "takeover"])
 @pytest.mark.rotating(2)
-def test_a_copy_goes_on_after_the_mount_has_died(home: Path, takeover: bool) -> None:
+def test_a_copy_resumes_after_the_mount_has_died(home: Path, takeover: bool) -> None:
     data = random.Random(0).randbytes(DATA_MIB * MIB)
     (home / "source").write_bytes(data)
     with Cluster(home) as cluster:
         target = cluster.start_mounted(*["--takeover"] * takeover) / "checkpoint"
-        seen = cluster.mount("other") / "checkpoint"
+        on_other_mount = cluster.mount("other") / "checkpoint"
         fd = os.open(target, os.O_WRONLY | os.O_CREAT)
         os.write(fd, data[: HALF_MIB * MIB])
-        wait_for(lambda: seen.stat().st_size == HALF_MIB * MIB, "a commit without fsync", every_s=0.2)
+        wait_for(lambda: on_other_mount.stat().st_size == HALF_MIB * MIB, "a commit without fsync", every_s=0.2)
         os.write(fd, data[HALF_MIB * MIB :][: 9 * MIB])
         if takeover:
             holder = cluster.mounts["mnt"].pid
@@ -43,5 +43,5 @@ def test_a_copy_goes_on_after_the_mount_has_died(home: Path, takeover: bool) -> 
                 os.close(fd)
             cluster.mount("mnt")
             subprocess.run(["rsync", "--append-verify", home / "source", target], check=True)
-        assert hashlib.sha256(seen.read_bytes()).digest() == hashlib.sha256(data).digest()
-        assert sum(one.stat().st_size for one in cluster.objects("*_*_*")) < (DATA_MIB + 10) * MIB
+        assert hashlib.sha256(on_other_mount.read_bytes()).digest() == hashlib.sha256(data).digest()
+        assert sum(path.stat().st_size for path in cluster.objects("*_*_*")) < (DATA_MIB + 10) * MIB

@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 FILES = {"inline": b"small", "sub/packed": os.urandom(20_000), "sub/large": os.urandom(1_200_000)}
-#: Names, a missing name, attributes, listings, a link, pages and locks.
+#: One pass over the data set. It uses names, a missing name, attributes, listings, a symlink, pages and locks.
 EPOCH = "ls -R . && test ! -e sub/missing && cat link sub/* | cksum && flock -x inline true"
 
 
@@ -36,7 +36,7 @@ def cluster(module_home: Path) -> Iterator[Cluster]:
 
 
 def publish(cluster: Cluster, name: str) -> str:
-    """Returns the URL of a snapshot with FILES."""
+    """Create a directory with FILES and a snapshot of it, and return the snapshot's URL."""
     data = cluster.mountpoint / name
     (data / "sub").mkdir(parents=True)
     for path, contents in FILES.items():
@@ -61,7 +61,7 @@ def stopped(pid: int) -> Iterator[None]:
 
 
 def epoch_without(pid: int, top: Path) -> bytes:
-    """Fails if the kernel needs the process."""
+    """Run an epoch while the process `pid` is stopped. This times out if the kernel sends that process a request."""
     with ThreadPoolExecutor(1) as pool, stopped(pid):
         return pool.submit(epoch, top).result(20)
 
@@ -71,19 +71,19 @@ def read_all(top: Path) -> dict[str, bytes]:
 
 
 def test_a_second_epoch_needs_no_request_even_after_a_takeover(cluster: Cluster) -> None:
-    held = Held(cluster, "epochs")
-    with mounted(held, url=publish(cluster, "first")), open(held.path / "sub/large", "rb", buffering=0) as large:
-        first = epoch(held.path)
-        held.crash()
-        assert epoch_without(*children(held.holder), held.path) == first
+    mount = Held(cluster, "epochs")
+    with mounted(mount, url=publish(cluster, "first")), open(mount.path / "sub/large", "rb", buffering=0) as large:
+        first = epoch(mount.path)
+        mount.crash()
+        assert epoch_without(*children(mount.holder), mount.path) == first
         os.posix_fadvise(large.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         assert large.read() == FILES["sub/large"]
         assert large.seek(0, os.SEEK_HOLE) == len(FILES["sub/large"])
-        assert read_all(held.path) == FILES
-        assert errno_of((held.path / "inline").touch) == errno.EROFS
+        assert read_all(mount.path) == FILES
+        assert errno_of((mount.path / "inline").touch) == errno.EROFS
 
 
-def test_caches_outlast_a_restart_of_the_server(cluster: Cluster) -> None:
+def test_the_caches_of_a_snapshot_mount_survive_a_server_restart(cluster: Cluster) -> None:
     top = cluster.mount("restart", url=publish(cluster, "second"))
     first = epoch(top)
     cluster.server.kill()
@@ -94,7 +94,7 @@ def test_caches_outlast_a_restart_of_the_server(cluster: Cluster) -> None:
     assert epoch_without(cluster.mounts["restart"].pid, top) == first
 
 
-def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: Cluster) -> None:
+def test_concurrent_readers_can_read_more_files_than_the_file_table_holds(cluster: Cluster) -> None:
     data, names = cluster.mountpoint / "many", [str(number) for number in range(FILES_MAX + 200)]
     data.mkdir()
     for name in names:
@@ -103,17 +103,17 @@ def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: C
     top = cluster.mount("readers", url=f"{cluster.url}/many@v1")
 
     def read(_: int) -> list[str]:
-        return [one.name for one in os.scandir(top) if Path(one).read_text() == one.name * 1500]
+        return [entry.name for entry in os.scandir(top) if Path(entry).read_text() == entry.name * 1500]
 
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(read, range(4))) == [names] * 4
 
 
-def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster) -> None:
+def test_the_first_epoch_prefetches_the_other_files_of_a_directory(cluster: Cluster) -> None:
     data, contents = cluster.mountpoint / "ahead", {str(number): b"%d" % number * 300 * number for number in range(1, 30)}
     data.mkdir()
-    for name, one in contents.items():
-        (data / name).write_bytes(one)
+    for name, content in contents.items():
+        (data / name).write_bytes(content)
     cluster.keelfs("snapshot", "create", data, "v1")
     top = cluster.mount("cold", url=f"{cluster.url}/ahead@v1")
     assert [(top / name).read_bytes() for name in "123456"] == [contents[name] for name in "123456"]
@@ -131,7 +131,7 @@ def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
     top = cluster.mount("warm", "--cache-group", "alone", url=f"{cluster.url}/third@v1")
     cluster.keelfs("warmup", top)
     with ThreadPoolExecutor(1) as pool, stopped(cluster.server.pid):
-        assert pool.submit(lambda: {one.read_bytes() for one in top.iterdir()}).result(20) == {contents}
+        assert pool.submit(lambda: {path.read_bytes() for path in top.iterdir()}).result(20) == {contents}
 
 
 @pytest.mark.parametrize("how", ["squash", "users"])
@@ -158,21 +158,21 @@ def test_a_revoked_grant_empties_the_caches(cluster: Cluster) -> None:
     assert (top / "old").read_text() == "old\n"
 
 
-def has_ended(cluster: Cluster, name: str) -> None:
+def assert_snapshot_deleted(cluster: Cluster, name: str) -> None:
     wait_for(lambda: errno_of((cluster.home / name / "inline").read_bytes) == errno.EIO, "EIO")
     assert "has been deleted" in cluster.log(name)
     cluster.kill_mount(name)
 
 
-def test_a_snapshot_that_was_deleted_while_the_session_was_dormant_ends_the_mount(cluster: Cluster) -> None:
+def test_a_mount_fails_if_its_snapshot_is_deleted_while_its_session_is_dormant(cluster: Cluster) -> None:
     assert read_all(cluster.mount("dormant", url=publish(cluster, "fourth"))) == FILES
     with stopped(cluster.mounts["dormant"].pid), keelfs.Volume(cluster.url) as volume:
         wait_for(lambda: not errno_of(lambda: volume.delete_snapshot("fourth", "v1")), "the session to expire")
         volume.create_snapshot("fourth", "v1")
-    has_ended(cluster, "dormant")
+    assert_snapshot_deleted(cluster, "dormant")
 
 
-def test_a_snapshot_that_was_deleted_at_the_source_ends_the_mount_at_a_mirror(cluster: Cluster) -> None:
+def test_a_mount_at_a_mirror_fails_if_its_snapshot_is_deleted_at_the_source(cluster: Cluster) -> None:
     publish(cluster, "fifth")
     with cluster.mirror("mirror") as mirror:
         mirror.server.start()
@@ -181,4 +181,4 @@ def test_a_snapshot_that_was_deleted_at_the_source_ends_the_mount_at_a_mirror(cl
             wait_for(lambda: client.mirror_status().index >= index, "the snapshot")
         assert read_all(cluster.mount("far", "--consistency", "local", url=url)) == FILES
         cluster.keelfs("snapshot", "delete", cluster.mountpoint / "fifth", "v1")
-        has_ended(cluster, "far")
+        assert_snapshot_deleted(cluster, "far")

@@ -26,14 +26,14 @@ from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.stores.unreliable_s3 import FAULTS, UnreliableS3, mismatch
 from tests.kit.waiting import DEADLINE_S, wait_for, waits_for_fuse
-from tests.system.volume.data_load import PROGRAMS, some_size
+from tests.system.volume.data_load import PROGRAMS, random_size
 
 #: One step of a program can meet several stalls, and each may cost a timeout.
 _STEP_S_MAX: Final = 3 * DEADLINE_S
 #: The files have about 32 MiB. The caches and the buffer are smaller, so the store stays in use.
 _FILES: Final = 48
 _MOUNT: Final = ("--buffer-size", "8MiB", "--cache-size", "12MiB")
-_SERVER: Final = ("--session-ttl", "10m")  # of the stopped mount too
+_SERVER: Final = ("--session-ttl", "10m")  # the stopped mount's session must not expire either
 
 
 class Programs:
@@ -54,11 +54,11 @@ class Programs:
             assert child.poll() is None, f"{name} has ended with {child.returncode}; -{signal.SIGBUS} is SIGBUS"
         return {name: (self._home / f"{name}.steps").stat().st_size for name in PROGRAMS}
 
-    def work_until(self, condition: Callable[[], object], what: str) -> None:
-        wait_for(lambda: self.steps() and condition(), what, _STEP_S_MAX, every_s=0.05)
+    def work_until(self, condition: Callable[[], object], description: str) -> None:
+        wait_for(lambda: self.steps() and condition(), description, _STEP_S_MAX, every_s=0.05)
 
     def work_for(self, seconds: float) -> None:
-        """At least this long. Each program completes a step that it has begun in that time."""
+        """Let the programs work for at least `seconds`, and until each has begun and completed a new step."""
         end_s, before = time.monotonic() + seconds, self.steps()
         for name in PROGRAMS:
             self.work_until(lambda: self.steps()[name] >= before[name] + 2, f"two more steps of {name}")  # noqa: B023
@@ -76,7 +76,7 @@ def issue_key(file: Path, key: str) -> None:
 
 
 def rotate(programs: Programs, s3: UnreliableS3, file: Path, number: int, *, is_late: bool) -> None:
-    """Replace the key. A late one comes only after the store has refused the old one."""
+    """Rotate the access key. With `is_late`, issue the new key only after the store has refused the old one."""
     old, new = f"key{number}", f"key{number + 1}"
     if is_late:
         s3.expired.add(old)
@@ -88,11 +88,11 @@ def rotate(programs: Programs, s3: UnreliableS3, file: Path, number: int, *, is_
 
 @contextlib.contextmanager
 def hanging(disk: Cluster) -> Iterator[None]:
-    disk.mounts["mnt"].tell(signal.SIGSTOP)
+    disk.mounts["mnt"].send_signal(signal.SIGSTOP)
     try:
         yield
     finally:
-        disk.mounts["mnt"].tell(signal.SIGCONT)
+        disk.mounts["mnt"].send_signal(signal.SIGCONT)
 
 
 def blocks_in(directory: Path) -> set[str]:
@@ -102,14 +102,14 @@ def blocks_in(directory: Path) -> set[str]:
 @pytest.mark.budget(quick_s=0, full_s=15)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("stall_s", [1, pytest.param(STALL_S + 5, marks=pytest.mark.full)], ids=["short", "long"])
-def test_programs_see_none_of_the_faults(home: Path, budget: Budget, stall_s: float) -> None:
+def test_store_credential_and_cache_disk_faults_are_invisible_to_programs(home: Path, budget: Budget, stall_s: float) -> None:
     """Each round has one rotation and one hang, and a phase of work after each. Long stalls outlast the client's timeout."""
     seed, phase_s = budget.seed, min(30, budget.seconds / 2)
-    chance, originals, keys = random.Random(seed), home / "originals", home / "credentials"
+    rng, originals, keys = random.Random(seed), home / "originals", home / "credentials"
     for folder in (originals, home / "disk", home / "volume"):
         folder.mkdir()
     for number in range(_FILES):
-        (originals / str(number)).write_bytes(chance.randbytes(some_size(chance)))
+        (originals / str(number)).write_bytes(rng.randbytes(random_size(rng)))
     issue_key(keys, "key0")
     with contextlib.ExitStack() as stack:
         s3 = stack.enter_context(UnreliableS3(seed, stall_s).running())
@@ -130,8 +130,8 @@ def test_programs_see_none_of_the_faults(home: Path, budget: Budget, stall_s: fl
         for number in itertools.count():
             rotate(programs, s3, keys, number, is_late=(seed + number) % 2 == 0)
             programs.work_for(phase_s)
-            known = blocks_in(bad_disk)
-            programs.work_until(lambda: blocks_in(bad_disk) - known, "a new block on the disk that will hang")  # noqa: B023
+            old_blocks = blocks_in(bad_disk)
+            programs.work_until(lambda: blocks_in(bad_disk) - old_blocks, "a new block on the disk that will hang")  # noqa: B023
             with hanging(disk):
                 programs.work_until(lambda: waits_for_fuse(cluster.mounts["a"].pid), "a call to the disk that hangs")
                 programs.work_for(phase_s)
@@ -162,6 +162,6 @@ def _no_other_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
         ("x-amz-content-sha256", "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
     ],
 )
-def test_the_store_computes_the_checksum_of_an_upload(header: str, value: str) -> None:
+def test_the_fake_store_verifies_the_checksum_of_an_upload(header: str, value: str) -> None:
     assert not mismatch({header: value}, b"123456789")
     assert mismatch({header: value}, b"123456788")

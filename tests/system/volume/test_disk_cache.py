@@ -27,13 +27,13 @@ MODEL = os.urandom(6 * MIB)
 
 @pytest.fixture(scope="module")
 def bucket(moto: int) -> Iterator[Bucket]:
-    with closing(Bucket(moto)) as made:
-        yield made
+    with closing(Bucket(moto)) as new_bucket:
+        yield new_bucket
 
 
 @pytest.fixture(scope="module")
 def site(bucket: Bucket, module_home: Path) -> Iterator[Cluster]:
-    """`mnt` has written the files and has no cache."""
+    """A cluster whose mount `mnt`, which has no disk cache, has written the test files."""
     with Cluster(module_home, store=bucket.url, env=bucket.env) as cluster:
         cluster.start("--block-size", "256KiB")
         root = cluster.mount("mnt", "--cache-size", "0")
@@ -52,7 +52,9 @@ def hints(site: Cluster) -> list[str]:
     return [hint["cause"] for hint in json.loads(site.keelfs("top", site.address, "--json").stdout)["hints"]]
 
 
-def test_a_warmed_model_outlasts_a_checkpoint_a_scan_and_a_second_user(site: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_warmed_model_is_not_evicted_by_a_checkpoint_a_scan_or_another_client(
+    site: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disks = [site.home / "one", site.home / "two"]
     root = site.mount("trainer", "--cache-dir", ":".join(map(str, disks)), "--cache-size", "14MiB")
     keelfs("warmup", root / "model")
@@ -72,7 +74,7 @@ def test_a_warmed_model_outlasts_a_checkpoint_a_scan_and_a_second_user(site: Clu
     site.unmount("trainer")
 
 
-def test_the_cache_gives_way_on_a_disk_that_fills_and_says_so(site: Cluster) -> None:
+def test_the_cache_shrinks_and_warns_when_its_disk_fills_up(site: Cluster) -> None:
     (disk := site.home / "node.cache").mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "keelfs-test", disk], check=True)
     try:
@@ -91,11 +93,11 @@ def test_the_cache_gives_way_on_a_disk_that_fills_and_says_so(site: Cluster) -> 
         subprocess.run(["umount", "-l", disk], check=True)
 
 
-def test_a_mount_reads_starts_and_ends_while_its_cache_disk_hangs(site: Cluster) -> None:
+def test_a_mount_can_start_read_and_unmount_while_its_cache_disk_hangs(site: Cluster) -> None:
     disk = site.mount("disk", "--cache-size", 0, "--attr-cache", 0, "--entry-cache", 0) / "cache"
     early = site.mount("early", "--cache-dir", disk)
     keelfs("warmup", early / "model")
-    site.mounts["disk"].tell(signal.SIGSTOP)
+    site.mounts["disk"].send_signal(signal.SIGSTOP)
     try:
         assert (early / "model").read_bytes() == MODEL
         assert "hangs or fails" in keelfs("warmup", early / "other", check=False).stderr
@@ -103,6 +105,6 @@ def test_a_mount_reads_starts_and_ends_while_its_cache_disk_hangs(site: Cluster)
         assert (site.mount("late", "--cache-dir", disk, "--cache-group", "g") / "model").read_bytes() == MODEL
         site.unmount("late")
     finally:
-        site.mounts["disk"].tell(signal.SIGCONT)
+        site.mounts["disk"].send_signal(signal.SIGCONT)
     wait_for(lambda: cached(early / "model") == len(MODEL), "the disk to come back", every_s=1)
     site.unmount("early")

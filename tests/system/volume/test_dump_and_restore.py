@@ -32,34 +32,34 @@ from tests.system.volume import made_dump
 pytestmark = pytest.mark.full
 
 
-def seen(root: Path) -> dict[str, Any]:
-    """Every name below `root` with its checksum, mode, links and time."""
-    found: dict[str, Any] = {}
+def describe_tree(root: Path) -> dict[str, Any]:
+    """Map each path below `root` to its mode, link count, size, mtime, and checksum or symlink target."""
+    tree: dict[str, Any] = {}
     for folder, folders, files in os.walk(root):
         for name in (*folders, *files):
             path = Path(folder, name)
-            about = path.lstat()
+            info = path.lstat()
             content: object = None
             if path.is_symlink():
                 content = os.readlink(path)
             elif path.is_file():
                 content = hashlib.sha256(path.read_bytes()).hexdigest()
-            found[str(path.relative_to(root))] = (about.st_mode, about.st_nlink, about.st_size, about.st_mtime_ns, content)
-    return found
+            tree[str(path.relative_to(root))] = (info.st_mode, info.st_nlink, info.st_size, info.st_mtime_ns, content)
+    return tree
 
 
 def backups(store: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(keelfs("backup", "list", store, "--json").stdout)
-    return [one for one in found if one["name"] != "latest"]
+    listing: list[dict[str, Any]] = json.loads(keelfs("backup", "list", store, "--json").stdout)
+    return [backup for backup in listing if backup["name"] != "latest"]
 
 
-def keep_house(url: str) -> None:
-    """What administrators run now and then: nothing of it may touch what a volume needs."""
+def run_gc_and_fsck(url: str) -> None:
+    """Run an administrator's routine maintenance, which must not delete anything that a volume needs."""
     keelfs("gc", url, "--delete", "--older-than", "0s")
     keelfs("fsck", url)
 
 
-def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
+def test_retained_backups_keep_their_data_despite_deletes_compaction_and_gc(home: Path) -> None:
     store = f"file://{home}/objects"
     first, second = home / "first", home / "second"
     first.mkdir()
@@ -71,12 +71,12 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
         subprocess.run(["chattr", "+d", root / "scratch"], check=True)
         os.link(root / "big", root / "scratch" / "big")
         (root / "scratch" / "checkpoint").write_bytes(os.urandom(2_000_000))
-        left_out = wait_for(lambda: list((home / "objects").rglob("*_0_2000000")), "the upload")
+        excluded_objects = wait_for(lambda: list((home / "objects").rglob("*_0_2000000")), "the upload")
         (root / "d1" / "closed, not synced").write_bytes(os.urandom(300_000))
         keelfs("backup", "run", lost.url)
         shutil.rmtree(root / "scratch")
-        wanted = seen(root)
-        wait_for(lambda: not left_out[0].exists(), "the data that was left out to go")
+        tree_at_first_backup = describe_tree(root)
+        wait_for(lambda: not excluded_objects[0].exists(), "the data that was left out to go")
         for name in ("d1", "d2", "d3"):  # fewer inodes remain than the first backup has
             with open(root / "big", "r+b") as file:
                 file.write(os.urandom(6 << 20))
@@ -85,22 +85,22 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
             sync_file_system(root)
             keelfs("compact", lost.url)
             keelfs("backup", "run", lost.url)
-        wanted_last = seen(root)
+        tree_at_last_backup = describe_tree(root)
         oldest, deleted, *later = [one["name"] for one in backups(store)]
         keelfs("backup", "delete", lost.url, deleted, "--yes")
-        listed = keelfs("snapshot", "list", root).stdout
-        assert [f"backup-{name}" in listed for name in (deleted, oldest, *later)] == [False, *[True] * (1 + len(later))]
+        listing = keelfs("snapshot", "list", root).stdout
+        assert [f"backup-{name}" in listing for name in (deleted, oldest, *later)] == [False, *[True] * (1 + len(later))]
         assert not (root / ".snapshots").exists()
         assert "keelfs backup restore" in keelfs("snapshot", "restore", root, f"backup-{oldest}", check=False).stderr
         shutil.rmtree(root / "d0")
         (root / "big").unlink()
-        wanted_latest = seen(root)
+        final_tree = describe_tree(root)
         keelfs("compact", lost.url)
         wait_for(
             lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_pending_deletion"],
             "the deletes",
         )
-        keep_house(lost.url)
+        run_gc_and_fsck(lost.url)
         keelfs("backup", "verify", lost.url)
         lost.server.kill()
         lost.kill_mount("mnt")
@@ -109,21 +109,21 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
     def blocks() -> int:
         return sum(len(names) for _, _, names in os.walk(home / "objects" / VOLUME / "chunks"))
 
-    with Cluster(second, store=store) as found:
-        keelfs("backup", "restore", store, "--data", found.data())
-        found.server.start()
-        keep_house(found.url)
-        for name, then in ((oldest, wanted), (later[-1], wanted_last)):
-            keelfs("backup", "restore", store, found.url_of("copy"), "--volume", VOLUME, "--backup", name)
-            assert seen(found.mount("copy", url=found.url_of("copy"))) == then
-            found.unmount("copy")
-            keelfs("volume", "destroy", found.url_of("copy"), "--yes", "--force")
-        before, root = blocks(), found.mount("mnt")
+    with Cluster(second, store=store) as restored:
+        keelfs("backup", "restore", store, "--data", restored.data())
+        restored.server.start()
+        run_gc_and_fsck(restored.url)
+        for name, expected in ((oldest, tree_at_first_backup), (later[-1], tree_at_last_backup)):
+            keelfs("backup", "restore", store, restored.url_of("copy"), "--volume", VOLUME, "--backup", name)
+            assert describe_tree(restored.mount("copy", url=restored.url_of("copy"))) == expected
+            restored.unmount("copy")
+            keelfs("volume", "destroy", restored.url_of("copy"), "--yes", "--force")
+        before, root = blocks(), restored.mount("mnt")
         for name in (oldest, *later):
-            keelfs("backup", "delete", found.url, name, "--yes")
+            keelfs("backup", "delete", restored.url, name, "--yes")
         wait_for(lambda: blocks() < before, "the data of the backups to go")
-        keep_house(found.url)
-        assert seen(root) == wanted_latest
+        run_gc_and_fsck(restored.url)
+        assert describe_tree(root) == final_tree
 
 
 def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
@@ -135,32 +135,34 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
         lost.start_mounted()
         fill(lost.mountpoint, seed=1)
         sync_file_system(lost.mountpoint)
-        wanted = seen(lost.mountpoint)
+        expected = describe_tree(lost.mountpoint)
         keelfs("volume", "set", lost.url, "--backup-interval", "1s", "--backups", "2")
         wait_for(lambda: backups(store), "an automatic backup")
         lost.server.kill()
         lost.kill_mount("mnt")
     shutil.rmtree(first)
 
-    with Cluster(second, store=store) as found:
-        keelfs("backup", "restore", store, "--data", found.data())
-        found.server.start()
-        keep_house(found.url)
-        again = found.mount("mnt")
-        assert seen(again) == wanted
-        keelfs("volume", "set", found.url, "--backup-interval", "0")
-        for one in backups(store):
-            keelfs("backup", "delete", found.url, one["name"], "--yes")
-        # It is a volume as any other: what it deletes goes from the store, what it writes does not meet what was there.
+    with Cluster(second, store=store) as restored:
+        keelfs("backup", "restore", store, "--data", restored.data())
+        restored.server.start()
+        run_gc_and_fsck(restored.url)
+        root = restored.mount("mnt")
+        assert describe_tree(root) == expected
+        keelfs("volume", "set", restored.url, "--backup-interval", "0")
+        for backup in backups(store):
+            keelfs("backup", "delete", restored.url, backup["name"], "--yes")
+        # The restored volume behaves like any other: deletes free objects, and new objects do not collide with the old ones.
         objects = home / "objects"
         before = {path for path in objects.rglob("*_*_*") if "chunks" in path.parts}
-        os.unlink(again / "big")
-        os.unlink(again / "d0" / "big too")
+        os.unlink(root / "big")
+        os.unlink(root / "d0" / "big too")
         wait_for(lambda: sum(path.exists() for path in before) < len(before), "the objects of a deleted file to go")
-        fill(again / "d3", seed=2)
-        del wanted["big"], wanted["d0/big too"]
-        now = seen(again)
-        assert {name: now[name][-1] for name in wanted} == {name: one[-1] for name, one in wanted.items()}
+        fill(root / "d3", seed=2)
+        del expected["big"], expected["d0/big too"]
+        actual = describe_tree(root)
+        assert {name: actual[name][-1] for name in expected} == {
+            name: description[-1] for name, description in expected.items()
+        }
 
 
 def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
@@ -168,7 +170,7 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
         cluster.start_mounted()
         fill(cluster.mountpoint, seed=3)
         sync_file_system(cluster.mountpoint)
-        wanted = seen(cluster.mountpoint)
+        expected = describe_tree(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
         refused = keelfs("volume", "load", home / "dump", copy, "--adopt", check=False)
@@ -180,26 +182,26 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
         shutil.rmtree(cluster.mountpoint / "d0")
         os.unlink(cluster.mountpoint / "big")
         wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the first volume to delete")
-        keep_house(cluster.url)
-        keep_house(copy)
+        run_gc_and_fsck(cluster.url)
+        run_gc_and_fsck(copy)
         cluster.unmount("other")
-        assert seen(cluster.mount("other", url=copy)) == wanted
+        assert describe_tree(cluster.mount("other", url=copy)) == expected
 
-        left = seen(cluster.mountpoint)
+        remaining_tree = describe_tree(cluster.mountpoint)
         for path in other.iterdir():
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
         wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the second volume to delete")
         cluster.unmount("other")
         keelfs("volume", "destroy", copy, "--yes", "--force")
         cluster.unmount("mnt")
-        assert seen(cluster.mount("mnt")) == left
+        assert describe_tree(cluster.mount("mnt")) == remaining_tree
 
 
 class CableCut(Exception):
-    """The load ends here."""
+    """Raised to interrupt a load."""
 
 
-def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> None:
+def test_an_interrupted_load_cannot_be_mounted_and_can_be_resumed(home: Path) -> None:
     store, file = f"file://{home}/objects", home / "dump"
     made_dump.write(file, 2000, store)
     with Cluster(home, store=store) as cluster:
@@ -221,8 +223,8 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
         assert "is being loaded" in mounted.stderr
         cluster.server.kill()
         cluster.server.start()
-        done = load(client, frames(-1), VOLUME, "", adopt=False)
-        assert (done.skipped, done.volume.inodes_used) == (4, 2003)
+        summary = load(client, frames(-1), VOLUME, "", adopt=False)
+        assert (summary.skipped, summary.volume.inodes_used) == (4, 2003)
         client.close()
         keelfs("volume", "dump", cluster.url, home / "again")
         first, second = (
@@ -231,11 +233,11 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
         assert [first[key] for key in ("files", "names", "bytes")] == [second[key] for key in ("files", "names", "bytes")]
 
 
-def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) -> None:
-    store, file, kept = f"file://{home}/objects", home / "dump", home / "objects/made/chunks/0/0/1_0_1"
+def test_destroying_a_half_loaded_volume_keeps_the_objects_it_would_have_adopted(home: Path) -> None:
+    store, file, object_path = f"file://{home}/objects", home / "dump", home / "objects/made/chunks/0/0/1_0_1"
     made_dump.write(file, 1, store)
-    kept.parent.mkdir(parents=True)
-    kept.write_bytes(b"x")
+    object_path.parent.mkdir(parents=True)
+    object_path.write_bytes(b"x")
     with Cluster(home, store=store) as cluster:
         cluster.server.start()
         with (
@@ -246,11 +248,11 @@ def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) ->
             load(client, islice(dump_file.checked(source, str(file)), 1), VOLUME, "", adopt=True)
         keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         keelfs("volume", "destroy", cluster.url, "--yes", "--force")
-        assert kept.exists()
+        assert object_path.exists()
 
 
 def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
-    """bench/large_trees.py measures the time and the memory for a million files."""
+    """This checks only the batching. bench/large_trees.py measures the time and the memory for a million files."""
     files, file = 20_000, home / "dump"
     store = f"file://{home}/objects"
     made_dump.write(file, files, store)
@@ -259,8 +261,8 @@ def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
         load = keelfs("volume", "load", file, cluster.url, check=False)  # the objects of this dump do not exist
         assert (load.returncode, "the store lacks data" in load.stderr) == (ExitCode.PARTIAL, True), load.stderr[-2000:]
         keelfs("volume", "dump", cluster.url, home / "again")
-        again = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
-        assert again["files"] == files
+        summary = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
+        assert summary["files"] == files
         with dump_file.opened(str(home / "again")) as source:
             frames = dump_file.checked(source, "again")
             sizes = [len(Batch.FromString(frame.message).nodes) for frame in frames if frame.kind == dump_frames.BATCH]
@@ -273,18 +275,18 @@ def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
         cluster.start_mounted()
         (cluster.mountpoint / "damaged").write_bytes(os.urandom(1 << 20))
         sync_file_system(cluster.mountpoint)
-        lost = list((home / "objects" / "test" / "chunks").rglob("*_*_*"))
+        lost_objects = list((home / "objects" / "test" / "chunks").rglob("*_*_*"))
         (cluster.mountpoint / "intact").write_bytes(os.urandom(1 << 20))
         sync_file_system(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         keelfs("volume", "load", home / "dump", cluster.url_of("whole"))
         assert "whole" not in keelfs("backup", "run", cluster.mountpoint).stderr  # a path names one volume
-        for path in lost:
+        for path in lost_objects:
             path.unlink()
-        for done in (
+        for process in (
             keelfs("volume", "load", home / "dump", cluster.url_of("loaded"), check=False),
             keelfs("backup", "restore", cluster.store, cluster.url_of("restored"), "--volume", "test", check=False),
         ):
-            assert done.returncode == 3, done.stderr
-            assert "/damaged" in done.stderr
-            assert "/intact" not in done.stderr
+            assert process.returncode == 3, process.stderr
+            assert "/damaged" in process.stderr
+            assert "/intact" not in process.stderr

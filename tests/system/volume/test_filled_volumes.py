@@ -1,4 +1,4 @@
-"""Mounts of volumes that bench/filled_volume.py has filled. The limits are low, so each file stands for a hundred."""
+"""Mounts of volumes filled by bench/filled_volume.py. The limits are scaled down, so each file stands for a hundred."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MIB = 1 << 20
 
 
 @contextmanager
-def filled(home: Path, directories: int, files_each: int, *options: str, objects: bool = False) -> Iterator[Cluster]:
+def filled_cluster(home: Path, directories: int, files_each: int, *options: str, objects: bool = False) -> Iterator[Cluster]:
     with Cluster(home, options=("--session-ttl", "60s", *options)) as cluster:
         cluster.start("--block-size", "256KiB")  # allows a small buffer
         assert cluster.server.stop() == 0
@@ -38,46 +38,48 @@ def own_bytes(pid: int) -> int:
     return processes.memory_bytes(pid)[1]
 
 
-def test_a_filled_volume_is_sound_and_takes_new_files(home: Path) -> None:
-    with filled(home, 3, 20, objects=True) as cluster:
+def test_a_filled_volume_accepts_new_files_and_passes_fsck(home: Path) -> None:
+    with filled_cluster(home, 3, 20, objects=True) as cluster:
         top = cluster.mount("mnt")
         (top / "d0000001/new").write_bytes(bytes(9000))
-        assert [one.read_bytes() for one in sorted((top / "d0000002").iterdir())] == [*CONTENTS] * 2
+        assert [path.read_bytes() for path in sorted((top / "d0000002").iterdir())] == [*CONTENTS] * 2
         cluster.unmount("mnt")
-        found = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
-        assert (found["clean"], found["inodes"]) == (True, 65), found
+        report = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
+        assert (report["clean"], report["inodes"]) == (True, 65), report
 
 
 @pytest.mark.skipif(not is_safe_without_opens(os.uname().release), reason="the mount counts the inodes of this kernel")
 @pytest.mark.parametrize(("files", "reads"), [(100_000, False), (40_000, True)], ids=["stat", "read"])
 def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, reads: bool) -> None:
-    """The kernel keeps the inodes. The mount's caches are full after 2,000 files, so the second half must add nothing."""
+    """The mount's caches are full after 2,000 files, so the second half of the files must add no memory, although the kernel
+    keeps their inodes.
+    """
     files_each = 500
     margin_bytes = 3 * MIB if reads else MIB  # while it reads, the mount's size varies in steps of up to 2 MiB
-    with filled(home, files // files_each, files_each, objects=reads) as cluster:
+    with filled_cluster(home, files // files_each, files_each, objects=reads) as cluster:
         cluster.keelfs("snapshot", "create", cluster.url, "v1")
         top = cluster.mount("mnt", "--buffer-size", "4MiB", url=f"{cluster.url}@v1")
-        used: dict[str, list[int]] = {"mount": [], "server": []}
+        memory_samples: dict[str, list[int]] = {"mount": [], "server": []}
         for directory in sorted(top.iterdir()):
             for number, entry in zip(range(files_each), os.scandir(directory), strict=True):
                 assert entry.stat().st_size == len(CONTENTS[number % 10])
                 if reads:
                     with open(entry, "rb", buffering=0) as file:
                         assert file.read() == CONTENTS[number % 10]
-            used["mount"].append(own_bytes(cluster.mounts["mnt"].pid))
-            used["server"].append(own_bytes(cluster.server.pid))
+            memory_samples["mount"].append(own_bytes(cluster.mounts["mnt"].pid))
+            memory_samples["server"].append(own_bytes(cluster.server.pid))
         assert cluster.status()["directories_leased"] == 0
-        for who, sizes in used.items():
-            print(f"{who}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
-        for who, sizes in used.items():
-            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + margin_bytes, 400 * MIB), who
+        for process, sizes in memory_samples.items():
+            print(f"{process}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
+        for process, sizes in memory_samples.items():
+            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + margin_bytes, 400 * MIB), process
 
 
 def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> None:
     entries = 100_000
     metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
-    with filled(home, 1, entries, "--metrics", metrics) as cluster:
-        mine, theirs = (cluster.mount(name) / "d0000000" for name in ("one", "two"))
+    with filled_cluster(home, 1, entries, "--metrics", metrics) as cluster:
+        holder_dir, other_dir = (cluster.mount(name) / "d0000000" for name in ("one", "two"))
         before_bytes = own_bytes(cluster.mounts["one"].pid)
 
         def requests() -> int:
@@ -86,24 +88,27 @@ def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> Non
         def requests_to_create(prefix: str, count: int) -> int:
             before = requests()
             for number in range(count):
-                (mine / f"{prefix}{number}").write_bytes(b"new")
+                (holder_dir / f"{prefix}{number}").write_bytes(b"new")
             return requests() - before
 
-        first = 500 + entries // 512  # to get the lease, and to list the names
-        listing = requests_to_create("a", first)
-        assert cluster.holder(mine)
-        later = requests_to_create("b", 2000)
+        initial_files = 500 + entries // 512  # to get the lease, and to list the names
+        initial_requests = requests_to_create("a", initial_files)
+        assert cluster.holder(holder_dir)
+        later_requests = requests_to_create("b", 2000)
         last = f"f{entries - 1:07}"
         with pytest.raises(FileExistsError):
-            (mine / last).touch(exist_ok=False)
-        (mine / last).rename(mine / "renamed")
+            (holder_dir / last).touch(exist_ok=False)
+        (holder_dir / last).rename(holder_dir / "renamed")
         for number in range(1000):
-            (mine / f"f{number:07}").unlink()
-        assert cluster.holder(mine)
-        grown = own_bytes(cluster.mounts["one"].pid) - before_bytes
-        print(f"{listing} requests for the first {first} files, {later} for the next 2000; {grown // MIB} MiB more")
-        assert later < 1000
-        assert grown < 20 * MIB
-        assert [(theirs / name).read_bytes() for name in ("b1999", "renamed")] == [b"new", CONTENTS[9]]
-        assert not any((theirs / name).exists() for name in (last, "f0000999"))
-        assert int(os.getxattr(theirs, "keel.rfiles")) == entries + first + 2000 - 1000
+            (holder_dir / f"f{number:07}").unlink()
+        assert cluster.holder(holder_dir)
+        growth_bytes = own_bytes(cluster.mounts["one"].pid) - before_bytes
+        print(
+            f"{initial_requests} requests for the first {initial_files} files, {later_requests} for the next 2000; "
+            f"{growth_bytes // MIB} MiB more"
+        )
+        assert later_requests < 1000
+        assert growth_bytes < 20 * MIB
+        assert [(other_dir / name).read_bytes() for name in ("b1999", "renamed")] == [b"new", CONTENTS[9]]
+        assert not any((other_dir / name).exists() for name in (last, "f0000999"))
+        assert int(os.getxattr(other_dir, "keel.rfiles")) == entries + initial_files + 2000 - 1000

@@ -1,4 +1,7 @@
-"""Freeing space needs none: the runbook's steps lead out of a full store, a full disk, a quota, and the wait for a mirror."""
+"""Freeing space needs no free space.
+
+The runbook's steps recover from a full store, a full disk, an exceeded quota, and deletions that are held for a mirror.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def empty_trash(top: Path) -> None:
 
 
 def write_until_refused(directory: Path, size: int) -> int | None:
-    """Write files of this size, and return the errno that ends it."""
+    """Write files of `size` bytes until a write fails, and return its errno. Return None if no write fails."""
     try:
         for number in range(10_000):
             write_and_sync(directory / f"f{number}", os.urandom(size))
@@ -37,7 +40,7 @@ def write_until_refused(directory: Path, size: int) -> int | None:
 
 
 @pytest.mark.parametrize("has_backups", [True, False])
-def test_a_full_store(home: Path, has_backups: bool) -> None:
+def test_space_can_be_freed_when_the_store_is_full(home: Path, has_backups: bool) -> None:
     with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
         cluster.start("--trash-days", 1)
         top = cluster.mount("mnt")
@@ -69,7 +72,7 @@ def test_a_full_store(home: Path, has_backups: bool) -> None:
         assert free_bytes(disk) > 3 * MIB
 
 
-def test_deletions_say_what_they_free_and_what_stays(home: Path) -> None:
+def test_delete_commands_report_how_much_space_they_free(home: Path) -> None:
     with Cluster(home) as cluster:
         (folder := cluster.start_mounted() / "folder").mkdir()
         write_and_sync(folder / "old", os.urandom(2 * MIB))
@@ -90,8 +93,8 @@ def test_deletions_say_what_they_free_and_what_stays(home: Path) -> None:
         assert "frees 2 MiB" in cluster.keelfs("backup", "delete", cluster.url, second, "--yes").stderr
 
 
-def test_a_disk_that_the_metadata_have_filled(home: Path) -> None:
-    """The disk has no room for a whole segment of the log either."""
+def test_space_can_be_freed_when_metadata_has_filled_the_disk(home: Path) -> None:
+    """The disk is so small that it also has no room for a whole log segment."""
     with small_disk(home / "n1", 84), Cluster(home, options=("--changelog-size", "1MiB")) as cluster:
         cluster.start("--trash-days", 1)
         top = cluster.mount("mnt")
@@ -115,7 +118,7 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_a_limit_that_is_exceeded(home: Path, limit: str) -> None:
+def test_space_can_be_freed_while_a_limit_is_exceeded(home: Path, limit: str) -> None:
     command, path, *options = LIMITS[limit]
     with Cluster(home) as cluster:
         cluster.start("--trash-days", 1)
@@ -141,13 +144,13 @@ def test_a_limit_that_is_exceeded(home: Path, limit: str) -> None:
         wait_for(lambda: not subprocess.run(write, check=False).returncode, "room for a new file")
 
 
-def test_a_mirror_that_is_away(home: Path) -> None:
+def test_forgetting_an_offline_mirror_releases_held_deletions(home: Path) -> None:
     with Cluster(home) as cluster:
         top = cluster.start_mounted()
         write_and_sync(top / "old", os.urandom(2 * MIB))
         with cluster.mirror("m1") as mirror, cluster.admin() as client:
             mirror.server.start()
-            wait_for(lambda: [known for known in client.status().mirrors if not known.announced], "the mirror's report")
+            wait_for(lambda: [entry for entry in client.status().mirrors if not entry.announced], "the mirror's report")
             mirror.server.stop()
             (top / "old").unlink()
             wait_for(lambda: client.status().deletions_held, "the deletion to be overdue")
@@ -161,11 +164,11 @@ def test_a_mirror_that_is_away(home: Path) -> None:
         cluster.keelfs("gc", cluster.url, "--delete")
 
 
-def test_a_mirror_whose_own_store_is_full(home: Path) -> None:
-    with small_disk(home / "own", 6) as own, Cluster(home) as cluster:
+def test_a_mirror_with_a_full_store_recovers_when_files_are_deleted(home: Path) -> None:
+    with small_disk(home / "own", 6) as mirror_store, Cluster(home) as cluster:
         top = cluster.start_mounted()
         write_and_sync(top / "copied", os.urandom(4 * MIB))
-        with cluster.mirror("m1", "--store", f"file://{own}") as mirror, ExitStack() as stack:
+        with cluster.mirror("m1", "--store", f"file://{mirror_store}") as mirror, ExitStack() as stack:
             mirror.server.start()
             client = stack.enter_context(mirror.admin())
             wait_for(lambda: client.mirror_status().data_index, "the first copy")
@@ -180,10 +183,12 @@ def test_a_mirror_whose_own_store_is_full(home: Path) -> None:
             (top / "copied").unlink()
             (top / "too large").unlink()
             wait_for(lambda: len(cluster.objects("*_*")) == 1, "the source to delete", 150)
-            assert [path.name for path in own.glob("*/chunks/**/*_*")] == [path.name for path in cluster.objects("*_*")]
+            assert [path.name for path in mirror_store.glob("*/chunks/**/*_*")] == [
+                path.name for path in cluster.objects("*_*")
+            ]
 
 
-def test_three_nodes_without_a_free_byte_delete_across_a_failover(home: Path) -> None:
+def test_deletes_work_across_failovers_when_all_disks_are_full(home: Path) -> None:
     with ExitStack() as stack:
         disks = [stack.enter_context(small_disk(home / name, 100)) for name in ("n1", "n2", "n3")]
         cluster = stack.enter_context(Cluster(home, 3))

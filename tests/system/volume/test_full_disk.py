@@ -23,7 +23,7 @@ def noise(size: int, seed: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
-def test_the_server_s_disk_is_full(home: Path, kind: str) -> None:
+def test_a_full_server_disk_refuses_writes_allows_deletes_and_loses_nothing(home: Path, kind: str) -> None:
     with small_disk(home / "n1", 300, kind) as disk, Cluster(home) as cluster:
         cluster.start_mounted()
         top = cluster.mountpoint
@@ -43,7 +43,7 @@ def test_the_server_s_disk_is_full(home: Path, kind: str) -> None:
         os.rename(top / "f01", top / "f02")
         (top / "f03").chmod(0o600)
 
-        # Not a byte left, and the server crashes as well.
+        # Now fill the disk completely, and also crash the server.
         fill(disk, leave=0)
         for number in range(20, 30):
             (top / f"f{number}").unlink()
@@ -63,8 +63,8 @@ def test_the_server_s_disk_is_full(home: Path, kind: str) -> None:
         assert violations(disk) == []
         cluster.server.start()
         cluster.mount("mnt")
-        gone = {"f00", "f01", *(f"f{number}" for number in range(20, 40))}
-        assert set(os.listdir(top)) == {f"f{number:02}" for number in range(60)} - gone | {"new", "newdir"}
+        removed_names = {"f00", "f01", *(f"f{number}" for number in range(20, 40))}
+        assert set(os.listdir(top)) == {f"f{number:02}" for number in range(60)} - removed_names | {"new", "newdir"}
         assert (top / "new").read_bytes() == noise(3 * MIB, 1)
         assert (top / "f10").read_bytes() == b"more" + noise(3000, 10)[4:]
         assert (top / "f02").read_bytes() == noise(300, 1)
@@ -72,7 +72,7 @@ def test_the_server_s_disk_is_full(home: Path, kind: str) -> None:
             assert (top / f"f{number}").read_bytes() == noise(number * 300, number)
 
 
-def test_the_store_s_disk_is_full(home: Path) -> None:
+def test_a_full_store_gives_enospc_and_keeps_existing_data(home: Path) -> None:
     with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
         cluster.start_mounted()
         top = cluster.mountpoint
@@ -88,9 +88,9 @@ def test_the_store_s_disk_is_full(home: Path) -> None:
                 file.write(noise(12 * MIB, 5))
                 os.fsync(file.fileno())
 
-            # As soon as the mount knows that it does not fit: at a write, at the latest at fsync.
+            # ENOSPC is reported as soon as the mount knows that the data does not fit: by a write, or at the latest by fsync.
             assert refused(grow) == errno.ENOSPC
-            # What was there before is there still, and what was written can be read until it is given up.
+            # The old contents are intact, and the dirty data stays readable until the mount discards it.
             assert (top / "growing").read_bytes()[: 2 * MIB] == noise(2 * MIB, 3)
             assert refused(file.close) == errno.ENOSPC
         assert (top / "growing").read_bytes()[: 2 * MIB] == noise(2 * MIB, 3)
@@ -109,7 +109,7 @@ def test_the_store_s_disk_is_full(home: Path) -> None:
         assert (top / "small").read_bytes() == b"kept in the metadata"
 
 
-def test_space_that_comes_back_while_a_file_is_open_saves_what_was_written(home: Path) -> None:
+def test_a_retried_fsync_saves_the_data_once_the_store_has_space(home: Path) -> None:
     with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
         cluster.start_mounted()
         fill(disk, leave=2 * MIB)
@@ -123,7 +123,7 @@ def test_space_that_comes_back_while_a_file_is_open_saves_what_was_written(home:
         assert (cluster.mountpoint / "f").read_bytes() == noise(6 * MIB)
 
 
-def test_the_volume_s_own_limits(home: Path) -> None:
+def test_volume_capacity_and_inode_limits_give_enospc(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--capacity", "8MiB", "--inodes", "20")
         top = cluster.mount("mnt")

@@ -1,6 +1,7 @@
-"""Compaction and garbage collection beside a load while server and client are killed: never a live object deleted, and in the
-end nothing left that nobody needs. `--older-than 0s` takes away the margin that users have; what is safe must be safe without
-it.
+"""Compaction and garbage collection under load, while the server and the client are killed.
+
+No live object may be deleted, and no garbage may remain at the end. `--older-than 0s` removes the safety margin that users
+have, because correctness must not depend on it.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ pytestmark = pytest.mark.full
 
 
 class Janitor:
-    """Runs the two commands in turn, whatever happens to the cluster, until the context ends."""
+    """Runs `keelfs compact` and `keelfs gc` in turn until the context exits, whatever happens to the cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._work)
-        self.done = {"compact": 0, "gc": 0}
-        self.wrong: list[str] = []
+        self.successes = {"compact": 0, "gc": 0}
+        self.errors: list[str] = []
         self.copied_bytes = 0
         self.removed = 0
 
@@ -43,22 +44,22 @@ class Janitor:
         while not self._stop.wait(1.0):
             compacted = self._run("compact", self._cluster.url)
             self.copied_bytes += compacted.get("copied_bytes", 0)
-            found = self._run("gc", self._cluster.url, "--delete", "--older-than", "0s")
-            self.removed += found.get("removed", {}).get("objects", 0)
+            report = self._run("gc", self._cluster.url, "--delete", "--older-than", "0s")
+            self.removed += report.get("removed", {}).get("objects", 0)
 
     def _run(self, verb: str, *arguments: str) -> dict[str, Any]:
-        """Its answer; none while the server is away."""
+        """Run a command and return its JSON output, or an empty dict if it fails, as it does while the server is down."""
         try:
-            ended = self._cluster.keelfs(verb, *arguments, "--json", check=False)
+            process = self._cluster.keelfs(verb, *arguments, "--json", check=False)
         except Exception as error:
-            self.wrong.append(f"{verb}: {error!r}")
+            self.errors.append(f"{verb}: {error!r}")
             return {}
-        if "bug in KeelFS" in ended.stderr or "Traceback" in ended.stderr:
-            self.wrong.append(f"{verb}: {ended.stderr}")
-        if ended.returncode:
+        if "bug in KeelFS" in process.stderr or "Traceback" in process.stderr:
+            self.errors.append(f"{verb}: {process.stderr}")
+        if process.returncode:
             return {}
-        self.done[verb] += 1
-        answer: dict[str, Any] = json.loads(ended.stdout)
+        self.successes[verb] += 1
+        answer: dict[str, Any] = json.loads(process.stdout)
         return answer
 
     def __enter__(self) -> Self:
@@ -71,8 +72,8 @@ class Janitor:
 
 
 @contextmanager
-def unsteady(proxy: Proxy, seed: int) -> Iterator[None]:
-    """The store is away now and then, for less than a reader waits."""
+def random_outages(proxy: Proxy, seed: int) -> Iterator[None]:
+    """Make the store unreachable at random times, each time for less than a reader's timeout."""
     rng, stop = random.Random(seed), threading.Event()
 
     def work() -> None:
@@ -90,40 +91,42 @@ def unsteady(proxy: Proxy, seed: int) -> Iterator[None]:
         thread.join()
 
 
-def crash(home: Path, budget: Budget, store: Store | None = None, trouble: AbstractContextManager[None] | None = None) -> None:
-    on = {"store": store.url, "env": store.env} if store is not None else {}
-    with Cluster(home, **on) as cluster, Proxy(int(cluster.address.rpartition(":")[2])) as proxy:
+def run_crash_rounds(
+    home: Path, budget: Budget, store: Store | None = None, outages: AbstractContextManager[None] | None = None
+) -> None:
+    store_options = {"store": store.url, "env": store.env} if store is not None else {}
+    with Cluster(home, **store_options) as cluster, Proxy(int(cluster.address.rpartition(":")[2])) as proxy:
         cluster.start("--block-size", "64KiB", "--inline", "100")
         rounds = Rounds(cluster, proxy, budget.seed)
         rounds.mount()
-        with Janitor(cluster) as janitor, trouble or nullcontext():
+        with Janitor(cluster) as janitor, outages or nullcontext():
             end_s = time.monotonic() + budget.seconds
-            while rounds.kills < 2 or time.monotonic() < end_s or not (janitor.copied_bytes and janitor.done["gc"]):
+            while rounds.kills < 2 or time.monotonic() < end_s or not (janitor.copied_bytes and janitor.successes["gc"]):
                 rounds.life()
-                assert janitor.wrong == []
-        assert janitor.wrong == []
+                assert janitor.errors == []
+        assert janitor.errors == []
         _settle(cluster)
-        rounds.finish()  # every file is read again, cold, and compared with what it was
+        rounds.finish()  # rereads every file with cold caches, and checks its contents
 
 
 def _settle(cluster: Cluster) -> None:
-    """The sessions of killed clients end, then one collection finds all that they left; after it there is nothing."""
+    """Wait for the sessions of killed clients to expire, and check that one gc run removes all their garbage."""
     wait_for(lambda: len(cluster.status()["sessions"]) == 1, "the sessions of dead clients to end")
     _gc(cluster, "--delete")
     wait_for(lambda: not cluster.status()["slices_pending_deletion"], "the delete queue to be empty")
-    found = _gc(cluster)
-    assert [found[kind]["objects"] for kind in ("leaked", "queued", "unknown", "young")] == [0, 0, 0, 0], found
+    report = _gc(cluster)
+    assert [report[kind]["objects"] for kind in ("leaked", "queued", "unknown", "young")] == [0, 0, 0, 0], report
 
 
 def _gc(cluster: Cluster, *options: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.keelfs("gc", cluster.url, "--json", "--older-than", "0s", *options).stdout)
-    return found
+    report: dict[str, Any] = json.loads(cluster.keelfs("gc", cluster.url, "--json", "--older-than", "0s", *options).stdout)
+    return report
 
 
-def test_nothing_alive_is_deleted_and_nothing_is_left(home: Path, budget: Budget) -> None:
-    crash(home, budget)
+def test_gc_during_crashes_deletes_all_garbage_and_no_live_object(home: Path, budget: Budget) -> None:
+    run_crash_rounds(home, budget)
 
 
-def test_nothing_alive_is_deleted_while_the_store_comes_and_goes(home: Path, moto: int, budget: Budget) -> None:
+def test_gc_deletes_no_live_object_during_store_outages(home: Path, moto: int, budget: Budget) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store:
-        crash(home, budget, store, unsteady(proxy, budget.seed))
+        run_crash_rounds(home, budget, store, random_outages(proxy, budget.seed))

@@ -17,12 +17,12 @@ from tests.system.volume.hostile_tenant import ATTACKS
 
 pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
-#: The errors with which limits are documented. EIO would mean that the tenant's data was lost.
+#: The documented errors for exceeding a limit. EIO would mean that the tenant's data was lost.
 REFUSALS = {"ENAMETOOLONG", "EMLINK", "ENOSPC", "EDQUOT", "E2BIG", "ENOLCK", "EFBIG"}
 
 
-def tenant(cluster: Cluster, name: str) -> Path:
-    """A mount as a claim has it: one identity signs the tokens of all, and each has a directory with a quota."""
+def mount_tenant(cluster: Cluster, name: str) -> Path:
+    """Mount a tenant's directory like a Kubernetes claim: with its own quota, and a token signed by a shared identity."""
     url, token = f"{cluster.url}/claims/{name}", cluster.home / f"{name}.token"
     signer = ["--tls-cert", cluster.plan.certs / "csi.crt", "--tls-key", cluster.plan.certs / "csi.key"]
     cluster.keelfs("quota", "set", url, "--bytes", "20GiB", "--inodes", 1_000_000)
@@ -37,7 +37,7 @@ def term(cluster: Cluster) -> int:
 
 @pytest.mark.budget(full_s=45)
 @pytest.mark.timeout(1800)  # the deepest trees are built completely, however busy the machine is
-def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home: Path, budget: Budget) -> None:
+def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbor(home: Path, budget: Budget) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start("--trash-days", 1, "--capacity", "100GiB")
         top = cluster.mount("all")
@@ -46,10 +46,10 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         cluster.unmount("all")
         cluster.keelfs("cluster", "certs", "client", "csi", "--dir", cluster.plan.certs)
         cluster.keelfs("grant", "add", "csi", f"{cluster.url}/claims")
-        hostile, innocent = tenant(cluster, "hostile"), tenant(cluster, "innocent")
+        hostile, innocent = mount_tenant(cluster, "hostile"), mount_tenant(cluster, "innocent")
         first_term = term(cluster)
-        words = [sys.executable, Path(__file__).with_name("hostile_tenant.py"), hostile, str(budget.seconds)]
-        with (home / "attacks").open("w") as report, subprocess.Popen(words, stdout=report) as attacker:
+        command = [sys.executable, Path(__file__).with_name("hostile_tenant.py"), hostile, str(budget.seconds)]
+        with (home / "attacks").open("w") as report, subprocess.Popen(command, stdout=report) as attacker:
             for number in itertools.count():
                 (innocent / str(number)).mkdir()
                 (innocent / str(number)).rmdir()
@@ -60,8 +60,8 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         elections = term(cluster) - first_term
         print(*attacks, sep="\n")
         assert attacker.returncode == 0
-        assert {one["attack"] for one in attacks if one["calls"]} == {one.__name__ for one in ATTACKS}
-        assert {error for one in attacks for error in one["errors"]} <= REFUSALS
+        assert {attack["attack"] for attack in attacks if attack["calls"]} == {attack.__name__ for attack in ATTACKS}
+        assert {error for attack in attacks for error in attack["errors"]} <= REFUSALS
         refused = {attack["attack"] for attack in attacks if attack["errors"]}
         assert refused >= {"links_in_a_deep_tree", "work_at_the_bottom", "extended_attributes", "locks"}
         assert not elections

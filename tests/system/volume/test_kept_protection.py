@@ -1,4 +1,4 @@
-"""Each place that removes, recreates, restores or copies a directory keeps its protection or says so, and admits no stranger.
+"""Removing, recreating, restoring or copying a directory keeps its protection or warns, and never lets a stranger in.
 
 Each row of PLACES works on a new tree:
 
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.full
 TEAM = 4300  # Alice is not in it
 STRANGERS = User(4900, 4900), User(4901, ALICE.gid)
 SHARED = to_bytes(f"u::rwx,u:{BOB.uid}:r-x,g::r-x,m::r-x,o::---")
-#: How the warnings name what `protection_of` shows.
+#: The words that warnings use for the keys of `protection_of`.
 WORDS = {"mode": ("mode", "permissions"), "ACLs": ("ACL", "permissions")}
 _NUMBERS = itertools.count()
 
@@ -77,14 +77,14 @@ class Scene:
     site: Site
     who: str
     top: Path
-    said: str = ""
+    stderr: str = ""
 
     def run(self, *words: object) -> None:
         sync_file_system(self.top)
-        self.said += (self.site.cluster.keelfs(*words) if self.who == "root" else keelfs_as(ALICE, *words)).stderr
+        self.stderr += (self.site.cluster.keelfs(*words) if self.who == "root" else keelfs_as(ALICE, *words)).stderr
 
-    def s3(self, call: str, key: str, **more: Any) -> Any:
-        return getattr(self.site.s3.client(self.who), call)(Bucket=self.top.name, Key=key, **more)
+    def s3(self, call: str, key: str, **options: Any) -> Any:
+        return getattr(self.site.s3.client(self.who), call)(Bucket=self.top.name, Key=key, **options)
 
     def dav(self, method: str, path: str, to: str = "") -> int:
         headers = login(self.who) | ({"Destination": f"http://gateway/{self.top.name}/{to}"} if to else {})
@@ -93,10 +93,12 @@ class Scene:
     def url(self, path: str) -> str:
         return f"{self.site.cluster.url}/top/{self.top.name}/{path}"
 
-    def fsspec(self, call: str, *arguments: object, **more: object) -> None:
+    def fsspec(self, call: str, *arguments: object, **options: object) -> None:
         files = fsspec.filesystem("keel", skip_instance_cache=True)
         try:
-            getattr(files, call)(*[self.url(one) if isinstance(one, str) else one for one in arguments], **more)
+            getattr(files, call)(
+                *[self.url(argument) if isinstance(argument, str) else argument for argument in arguments], **options
+            )
         finally:
             files.disconnect()
 
@@ -113,23 +115,27 @@ class Scene:
         guarded.chmod(0o2750)
         sync_file_system(guarded)
         with self.site.cluster.admin() as admin:
-            whose = admin_pb2.QuotaAccount(volume=VOLUME, number=guarded.stat().st_ino)
-            admin.set_quota(admin_pb2.SetQuotaRequest(account=whose, bytes=1 << 30))
+            account = admin_pb2.QuotaAccount(volume=VOLUME, number=guarded.stat().st_ino)
+            admin.set_quota(admin_pb2.SetQuotaRequest(account=account, bytes=1 << 30))
             admin.set_policy(VOLUME, f"top/{self.top.name}/guarded".encode(), "exempt")
 
 
 def protection_of(path: Path) -> dict[str, object]:
-    def value(name: str) -> object:
+    def xattr(name: str) -> object:
         return outcome(lambda: os.getxattr(path, name))
 
-    own = {"owner": path.stat().st_uid, "group": path.stat().st_gid, "mode": path.stat().st_mode}
-    return own | {"ACLs": (value(ACCESS), value(DEFAULT)), "quota": value("keel.quota"), "policy": value("system.keel.policy")}
+    attributes = {"owner": path.stat().st_uid, "group": path.stat().st_gid, "mode": path.stat().st_mode}
+    return attributes | {
+        "ACLs": (xattr(ACCESS), xattr(DEFAULT)),
+        "quota": xattr("keel.quota"),
+        "policy": xattr("system.keel.policy"),
+    }
 
 
-def s3_prune(scene: Scene, source: str, *more: str) -> None:
+def s3_prune(scene: Scene, source: str, *extra_names: str) -> None:
     os.setxattr(scene.top / source, "user.s3", b"implicit %d:%d" % (ALICE.uid, TEAM))
     shutil.rmtree(scene.top / source / "open")
-    for name in ("file", *more):
+    for name in ("file", *extra_names):
         scene.s3("delete_object", f"{source}/{name}")
     scene.s3("put_object", f"{source}/file", Body=b"new")
 
@@ -167,9 +173,9 @@ def dav_replace(scene: Scene, source: str) -> None:
     assert [scene.dav(method, "plain", source) for method in ("COPY", "MOVE")] == [403, 403]
 
 
-def trash_restore(scene: Scene, source: str, *more: object) -> None:
+def trash_restore(scene: Scene, source: str, *options: object) -> None:
     shutil.rmtree(scene.top / "guarded")
-    scene.run("trash", "restore", scene.top, source, *more)
+    scene.run("trash", "restore", scene.top, source, *options)
 
 
 def snapshot_restore(damage: Callable[[Path], object], *words: str) -> Callable[[Scene, str], None]:
@@ -194,7 +200,7 @@ def api_clone(scene: Scene, source: str) -> None:
 
 def export_and_import(scene: Scene, source: str) -> None:
     scene.run("export", scene.top / source, scene.site.lake)
-    assert "keep no owner" in scene.said
+    assert "keep no owner" in scene.stderr
     (scene.top / source).write_text("changed")
     scene.run("import", scene.site.lake, scene.top, "--overwrite")
     assert (scene.top / source).read_text() == "old"
@@ -234,12 +240,12 @@ def expire_and_restore(scene: Scene, source: str) -> None:
 
     top = f"top/{scene.top.name}".encode()
     with scene.site.cluster.admin() as admin:
-        admin.set_policy(VOLUME, own := top + b"/" + source.encode(), "")  # its own policy would spare it
+        admin.set_policy(VOLUME, source_path := top + b"/" + source.encode(), "")  # its own policy would exempt it
         admin.set_policy(VOLUME, top, f"remove name={source} keep=0 unmodified=0s")
         wait_for(has_expired, "the directory to expire")
         admin.set_policy(VOLUME, top, "")
         scene.run("trash", "restore", scene.top, source)
-        admin.set_policy(VOLUME, own, "exempt")
+        admin.set_policy(VOLUME, source_path, "exempt")
 
 
 def swap_protection(directory: Path) -> None:
@@ -249,7 +255,10 @@ def swap_protection(directory: Path) -> None:
 
 
 class Place(NamedTuple):
-    """`act` turns `source` into `result`. `loses`: all that root may lose. A plain user may lose more, unless `is_same`."""
+    """A test case: `act` turns the path `source` into the path `result` (by default the same path).
+
+    `loses` lists the protection that is lost when root acts. A plain user may lose more, unless `is_same` is set.
+    """
 
     act: Callable[[Scene, str], object]
     source: str = "guarded"
@@ -259,10 +268,10 @@ class Place(NamedTuple):
     users: tuple[str, ...] = ("root", "alice")
 
 
-def copies(name: str, act: Callable[[Scene, str], object], loses: str = "quota policy", **more: Any) -> dict[str, Place]:
+def copies(name: str, act: Callable[[Scene, str], object], loses: str = "quota policy", **fields: Any) -> dict[str, Place]:
     return {
-        name: Place(act, "guarded", "copy", loses, **more),
-        f"{name}-out": Place(act, "guarded/open", "copy", "mode", **more),
+        name: Place(act, "guarded", "copy", loses, **fields),
+        f"{name}-out": Place(act, "guarded/open", "copy", "mode", **fields),
     }
 
 
@@ -306,22 +315,23 @@ PLACES = {
 }
 
 
-def planted(site: Site, who: str = "root") -> Scene:
+def new_scene(site: Site, who: str = "root") -> Scene:
     (scene := Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}")).plant()
     return scene
 
 
 @pytest.mark.parametrize(("name", "who"), [(name, who) for name, row in PLACES.items() for who in row.users])
 def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pytest.MonkeyPatch, name: str, who: str) -> None:
-    row, scene, logged = PLACES[name], planted(site, who), list[str]()
+    row, scene, logged = PLACES[name], new_scene(site, who), list[str]()
     monkeypatch.setattr("keelfs.api.protection._log.warning", logged.append)
     before, old_lines = protection_of(scene.top / row.source), site.logs()
     row.act(scene, row.source)
     after = protection_of(result := scene.top / (row.result or row.source))
-    said, lost = " ".join([scene.said, *logged, *site.logs() - old_lines]), {key for key in before if before[key] != after[key]}
+    warnings = " ".join([scene.stderr, *logged, *site.logs() - old_lines])
+    lost = {key for key in before if before[key] != after[key]}
     if who == "root" or row.is_same:
-        assert lost == set(row.loses.split()), said
-    assert not [key for key in lost if not any(word in said for word in WORDS.get(key, (key,)))], said
+        assert lost == set(row.loses.split()), warnings
+    assert not [key for key in lost if not any(word in warnings for word in WORDS.get(key, (key,)))], warnings
     for stranger in STRANGERS:
         assert not refusal_to(stranger, lambda: os.listdir(scene.top))
         assert refusal_to(stranger, lambda: os.open(result, os.O_RDONLY))
@@ -332,7 +342,7 @@ def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pyt
         assert (result / "file").stat().st_mode & 0o777 == 0o644
 
 
-def test_a_junction_says_what_it_hides(site: Site) -> None:
+def test_attaching_a_volume_warns_about_the_protection_it_hides(site: Site) -> None:
     (private := site.cluster.mountpoint / "private").mkdir(0o700)
     site.cluster.keelfs("quota", "set", private, "--bytes", "1GiB")
     site.cluster.keelfs("format", site.cluster.url_of("other"), "--store", site.cluster.store)
@@ -340,24 +350,24 @@ def test_a_junction_says_what_it_hides(site: Site) -> None:
 
 
 @pytest.mark.parametrize("name", ["s3-copy", "dav-copy", "api-clone", "snapshot", "fsspec-copy", "dump"])
-def test_an_owner_who_was_shut_out_does_not_get_the_copy(site: Site, name: str) -> None:
-    scene, stranger = planted(site), STRANGERS[0]
+def test_an_owner_without_access_to_the_source_does_not_own_the_copy(site: Site, name: str) -> None:
+    scene, stranger = new_scene(site), STRANGERS[0]
     os.chown(scene.top / "guarded/open", stranger.uid, stranger.gid)
     PLACES[f"{name}-out"].act(scene, "guarded/open")
     assert (scene.top / "copy").stat().st_uid == 0
     assert refusal_to(stranger, lambda: os.listdir(scene.top / "copy"))
 
 
-def test_the_clone_of_a_file_with_a_public_name_is_public(site: Site) -> None:
-    scene = planted(site)
+def test_a_clone_made_through_a_public_hard_link_is_public(site: Site) -> None:
+    scene = new_scene(site)
     (scene.top / "public").mkdir()
     os.link(scene.top / "guarded/file", scene.top / "public/file")
     api_clone(scene, "public/file")
     assert protection_of(scene.top / "copy") == protection_of(scene.top / "public/file")
 
 
-def test_an_empty_prefix_vanishes_whoever_created_it_unless_it_was_given_away(site: Site) -> None:
-    scene = planted(site, "alice")
+def test_an_emptied_s3_prefix_is_removed_unless_its_owner_was_changed(site: Site) -> None:
+    scene = new_scene(site, "alice")
     for key in (keys := ("plain/deep/file", "given/file")):
         scene.s3("put_object", key, Body=b"new")
     os.chown(scene.top / "given", BOB.uid, -1)
@@ -368,7 +378,7 @@ def test_an_empty_prefix_vanishes_whoever_created_it_unless_it_was_given_away(si
 
 
 def test_deleting_a_directorys_key_before_its_objects_logs_the_loss_of_its_owners(site: Site) -> None:
-    scene = planted(site)
+    scene = new_scene(site)
     scene.s3("put_object", "out/file", Body=b"new")
     os.chown(scene.top / "out", BOB.uid, TEAM)
     old_lines = site.logs()
@@ -380,7 +390,7 @@ def test_deleting_a_directorys_key_before_its_objects_logs_the_loss_of_its_owner
 
 @pytest.mark.parametrize(("mode", "stays"), [(0o755, False), (0o775, False), (0o750, True), (0o2775, True)])
 def test_a_gateway_deletes_a_users_ordinary_directory_on_request(site: Site, mode: int, stays: bool) -> None:
-    scene = planted(site)
+    scene = new_scene(site)
     for directory in (directories := (scene.top / "output", scene.top / "replaced", Path(f"{scene.top}-bucket"))):
         directory.mkdir()
         os.chown(directory, BOB.uid, BOB.gid)

@@ -1,4 +1,4 @@
-"""Large clones on a real server: one that is killed in the middle, and what others notice.
+"""Large clones on a real server: a crash during a clone, and the effect on other clients.
 
 bench/large_trees.py measures the delays.
 """
@@ -43,46 +43,46 @@ async def clone_beside_creates(url: str) -> tuple[int, set[int]]:
     """Return the number of cloned inodes, and the clone's progress after each create of another client."""
     client, other = await connect(url, "clones"), await connect(url, "creates")
     top = await fill(client, FILES)
-    place = await make(other, "mkdir", other.root, b"beside")
+    directory = await make(other, "mkdir", other.root, b"beside")
     request = pb.Request(clone=pb.Clone(ino=top, parent=client.root, name=b"copy", cred=CRED))
     answer, progress = client.change(request), []
     while not answer.done():
-        await make(other, "create", place, b"%d" % len(progress))
+        await make(other, "create", directory, b"%d" % len(progress))
         progress.append((await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).names_copied)
     await client.close()
     await other.close()
     return answer.result().affected, set(progress)
 
 
-def test_others_are_served_between_the_steps_of_a_clone(home: Path) -> None:
-    with Cluster(home) as running:
-        running.start()
-        inodes, progress = asyncio.run(clone_beside_creates(running.url))
+def test_other_clients_are_served_between_the_steps_of_a_clone(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        inodes, progress = asyncio.run(clone_beside_creates(cluster.url))
     assert inodes == FILES + FILES // PER_DIRECTORY + 1
     assert len(progress - {0, inodes}) > 2
 
 
-async def clone_through_a_crash(running: Cluster) -> tuple[int, int, int]:
-    """Inodes of the copy, of the volume, and how often the client came back."""
-    client = await connect(running.url, "clone")
+async def clone_through_a_crash(cluster: Cluster) -> tuple[int, int, int]:
+    """Kill the server during a clone. Return the inode counts of the copy and the volume, and the number of reconnects."""
+    client = await connect(cluster.url, "clone")
     top = await fill(client, 3000)
     request = pb.Request(clone=pb.Clone(ino=top, parent=client.root, name=b"copy", cred=CRED))
     answer = client.change(request)
     while not (await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).names_copied:
         assert not answer.done()
-    running.server.kill()
-    await asyncio.to_thread(running.server.start)
-    made = await answer
-    held = await client.read(pb.Request(statfs=pb.StatFs(ino=client.root)))
-    listed = await client.read(pb.Request(readdir=pb.ReadDir(ino=client.root, cred=CRED)))
-    assert [entry.name for entry in listed.entries] == [b"many", b"copy"]
+    cluster.server.kill()
+    await asyncio.to_thread(cluster.server.start)
+    clone_reply = await answer
+    statfs_reply = await client.read(pb.Request(statfs=pb.StatFs(ino=client.root)))
+    listing = await client.read(pb.Request(readdir=pb.ReadDir(ino=client.root, cred=CRED)))
+    assert [entry.name for entry in listing.entries] == [b"many", b"copy"]
     await client.close()
-    return made.affected, held.statfs.inodes_used, client.connector.reconnects
+    return clone_reply.affected, statfs_reply.statfs.inodes_used, client.connector.reconnects
 
 
-def test_a_clone_goes_on_when_the_server_was_killed_and_leaves_nothing_double(home: Path) -> None:
-    with Cluster(home) as running:
-        running.start()
-        copied, held, reconnects = asyncio.run(clone_through_a_crash(running))
-    assert (copied, held) == (3004, 1 + 2 * 3004)
+def test_a_clone_resumes_after_a_server_crash_without_duplicates(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        inodes_copied, inodes_used, reconnects = asyncio.run(clone_through_a_crash(cluster))
+    assert (inodes_copied, inodes_used) == (3004, 1 + 2 * 3004)
     assert reconnects

@@ -1,7 +1,7 @@
-"""Random changes on one of several mounts, each looked at at once on another one.
+"""Random changes on one of several mounts, each checked immediately on another mount.
 
-The mounts are late with every step that the other one has to wait for (slow_steps.py). Nothing here waits: what a call has
-done must show everywhere when it returns.
+slow_steps.py delays every step of a mount that another mount must wait for. The checks never wait: the effect of a call must be
+visible everywhere when it returns.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ WORKERS: Final = 8  # each spends most of its time in the delays
 
 
 class Tree:
-    """What a directory should hold: paths below it, with the bytes of files and None for directories."""
+    """A model of a directory tree, which maps each path to the file's bytes, or to None for a directory."""
 
     def __init__(self, seed: int, mounts: list[Path]) -> None:
         self.random = random.Random(seed)
         self.name = Path(tempfile.mkdtemp(prefix=f"tree{seed}-", dir=mounts[0])).name
         self.mounts = mounts
-        self.mount = mounts[0]  # where changes are made for now
-        self.known: dict[str, bytes | None] = {"": None}
-        self.made = 0
-        self.where = mounts[0]  # where the next change is looked at
-        self.reader: int | None = None  # the file that is being changed, opened and read there before
-        self.opened = contextlib.ExitStack()  # closed after the look
+        self.mount = mounts[0]  # the mount that currently makes the changes
+        self.contents: dict[str, bytes | None] = {"": None}
+        self.name_count = 0
+        self.observer = mounts[0]  # the mount on which the next change is checked
+        self.reader: int | None = None  # the observer's descriptor of the changing file, read before the change
+        self.open_files = contextlib.ExitStack()  # closed after each check
 
     def at(self, mount: Path, path: str) -> Path:
         return mount / self.name / path
@@ -50,77 +50,77 @@ class Tree:
     def here(self, path: str) -> Path:
         return self.at(self.mount, path)
 
-    def new(self) -> str:
-        self.made += 1
-        parent = self.random.choice([path for path, content in self.known.items() if content is None])
-        return f"{parent}/n{self.made}".lstrip("/")
+    def new_path(self) -> str:
+        self.name_count += 1
+        parent = self.random.choice([path for path, content in self.contents.items() if content is None])
+        return f"{parent}/n{self.name_count}".lstrip("/")
 
     def file(self) -> str:
-        """Any file, which is made if there is none."""
-        files = [path for path, content in self.known.items() if content is not None]
+        """Return the path of a random file. Create a file if there is none."""
+        files = [path for path, content in self.contents.items() if content is not None]
         return self.random.choice(files) if files else self.create()[0]
 
-    def watched(self) -> str:
-        """Any file. Every other one is open, and in the page cache, where it will be looked at."""
+    def watched_file(self) -> str:
+        """Return the path of a random file. Half of the time, first open it on the observer and load it into the page cache."""
         path = self.file()
         if self.random.random() < 0.5:
-            self.reader = self.open(self.at(self.where, path), os.O_RDONLY)
-            self.read_open(path, "before a change")
+            self.reader = self.open(self.at(self.observer, path), os.O_RDONLY)
+            self.check_open_file(path, "before a change")
         return path
 
     def open(self, path: Path, flags: int) -> int:
         fd = os.open(path, flags)
-        self.opened.callback(os.close, fd)
+        self.open_files.callback(os.close, fd)
         return fd
 
     def put(self, path: str, offset: int, data: bytes) -> list[str]:
-        content = self.known[path] or b""
-        self.known[path] = content[:offset] + data + content[offset + len(data) :]
+        content = self.contents[path] or b""
+        self.contents[path] = content[:offset] + data + content[offset + len(data) :]
         return [path]
 
     def below(self, path: str) -> list[str]:
-        return [one for one in self.known if one == path or one.startswith(path + "/")]
+        return [other for other in self.contents if other == path or other.startswith(path + "/")]
 
-    # Each change returns the paths that it concerns.
+    # Each change returns the paths that it affects.
 
     def create(self) -> list[str]:
-        path = self.new()
+        path = self.new_path()
         self.here(path).touch(exist_ok=False)
-        self.known[path] = b""
+        self.contents[path] = b""
         return [path]
 
     def mkdir(self) -> list[str]:
-        path = self.new()
+        path = self.new_path()
         self.here(path).mkdir()
-        self.known[path] = None
+        self.contents[path] = None
         return [path]
 
     def write(self) -> list[str]:
-        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
+        path, data = self.watched_file(), self.random.randbytes(self.random.choice(SIZES))
         self.here(path).write_bytes(data)
-        self.known[path] = data
+        self.contents[path] = data
         return [path]
 
     def append(self) -> list[str]:
-        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
+        path, data = self.watched_file(), self.random.randbytes(self.random.choice(SIZES))
         with self.here(path).open("ab") as file:
             file.write(data)
-        self.known[path] = (self.known[path] or b"") + data
+        self.contents[path] = (self.contents[path] or b"") + data
         return [path]
 
     def truncate(self) -> list[str]:
-        path = self.watched()
-        content = self.known[path] or b""
+        path = self.watched_file()
+        content = self.contents[path] or b""
         size = self.random.randrange(len(content) + 100)
         os.truncate(self.here(path), size)
-        self.known[path] = content[:size].ljust(size, b"\0")
+        self.contents[path] = content[:size].ljust(size, b"\0")
         return [path]
 
     def write_and_sync(self) -> list[str]:
-        """The file stays open, as after the following changes."""
-        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
+        """Write and sync a file, and leave it open during the check, as the next three changes also do."""
+        path, data = self.watched_file(), self.random.randbytes(self.random.choice(SIZES))
         flags = self.random.choice((0, os.O_SYNC, os.O_DSYNC, os.O_SYNC | os.O_APPEND))
-        fd, size = self.open(self.here(path), os.O_WRONLY | flags), len(self.known[path] or b"")
+        fd, size = self.open(self.here(path), os.O_WRONLY | flags), len(self.contents[path] or b"")
         offset = size if flags & os.O_APPEND else self.random.randint(0, size)
         os.pwrite(fd, data, offset)
         if not flags:
@@ -128,20 +128,20 @@ class Tree:
         return self.put(path, offset, data)
 
     def open_truncated(self) -> list[str]:
-        path = self.watched()
+        path = self.watched_file()
         self.open(self.here(path), os.O_WRONLY | os.O_TRUNC)
-        self.known[path] = b""
+        self.contents[path] = b""
         return [path]
 
     def allocate(self) -> list[str]:
-        path = self.watched()
-        size = len(self.known[path] or b"")
+        path = self.watched_file()
+        size = len(self.contents[path] or b"")
         os.posix_fallocate(self.open(self.here(path), os.O_WRONLY), size, 100)
         return self.put(path, size, bytes(100))
 
     def copy(self) -> list[str]:
-        source, path = self.file(), self.watched()
-        data = self.known[source]
+        source, path = self.file(), self.watched_file()
+        data = self.contents[source]
         if source == path or not data:
             return [path]
         count = os.copy_file_range(
@@ -150,72 +150,75 @@ class Tree:
         return self.put(path, 0, data[:count])
 
     def unlink(self) -> list[str]:
-        """While it is open, and it is used after that."""
+        """Unlink an open file, and then write and read it."""
         path = self.file()
         with self.here(path).open("r+b") as file:
             self.here(path).unlink()
             file.write(b"gone")
             file.seek(0)
             assert file.read(4) == b"gone"
-        del self.known[path]
+        del self.contents[path]
         return [path]
 
     def rename(self) -> list[str]:
-        old, new = self.random.choice(list(self.known)), self.new()
+        old, new = self.random.choice(list(self.contents)), self.new_path()
         if not old or new.startswith(old + "/"):
             return []
         self.here(old).rename(self.here(new))
         for path in self.below(old):
-            self.known[new + path.removeprefix(old)] = self.known.pop(path)
+            self.contents[new + path.removeprefix(old)] = self.contents.pop(path)
         return [old, new]
 
     def rmdir(self) -> list[str]:
-        empty = [path for path, content in self.known.items() if path and content is None and len(self.below(path)) == 1]
+        empty = [path for path, content in self.contents.items() if path and content is None and len(self.below(path)) == 1]
         if not empty:
             return []
         path = self.random.choice(empty)
         self.here(path).rmdir()
-        del self.known[path]
+        del self.contents[path]
         return [path]
 
     def step(self) -> None:
-        """One change, and a look at it."""
+        """Make one random change, and check it on a random mount."""
         if self.random.random() < 0.2:
             self.mount = self.random.choice(self.mounts)
         change = self.random.choice(CHANGES)
-        self.where, self.reader = self.random.choice(self.mounts), None
-        with self.opened:
-            concerned = change(self)
-            when = f"after {change.__name__} {concerned} at {self.mount.name}"
+        self.observer, self.reader = self.random.choice(self.mounts), None
+        with self.open_files:
+            affected = change(self)
+            when = f"after {change.__name__} {affected} at {self.mount.name}"
             if self.reader is not None:
-                self.read_open(concerned[0], when)
-            parents = [parent for path in concerned if (parent := path.rpartition("/")[0]) in self.known]
-            others = self.random.sample(sorted(self.known), min(2, len(self.known)))
-            for path in [*concerned, *parents, *others]:
-                self.look(self.where, path, when)
+                self.check_open_file(affected[0], when)
+            parents = [parent for path in affected if (parent := path.rpartition("/")[0]) in self.contents]
+            others = self.random.sample(sorted(self.contents), min(2, len(self.contents)))
+            for path in [*affected, *parents, *others]:
+                self.check(self.observer, path, when)
 
-    def read_open(self, path: str, when: str) -> None:
-        """First a read within the file: one beyond its end asks for the size, and that waits until old pages are gone."""
+    def check_open_file(self, path: str, when: str) -> None:
+        """Check the file's contents through the observer's open descriptor.
+
+        Reads within the file come first: a read past the end requests the size, which waits until stale pages are dropped.
+        """
         assert self.reader is not None
-        content, about = self.known[path] or b"", f"{path!r}, open at {self.where.name}, {when}"
+        content, context = self.contents[path] or b"", f"{path!r}, open at {self.observer.name}, {when}"
         for size in (1, len(content), len(content) + 1):
-            assert os.pread(self.reader, size, 0) == content[:size], about
-        assert os.fstat(self.reader).st_size == len(content), about
+            assert os.pread(self.reader, size, 0) == content[:size], context
+        assert os.fstat(self.reader).st_size == len(content), context
 
-    def look(self, mount: Path, path: str, when: str = "") -> None:
-        seen, about = self.at(mount, path), f"{path!r} at {mount.name} {when}"
-        content = self.known.get(path)
-        if path not in self.known:
-            assert not os.path.lexists(seen), about
+    def check(self, mount: Path, path: str, when: str = "") -> None:
+        full_path, context = self.at(mount, path), f"{path!r} at {mount.name} {when}"
+        content = self.contents.get(path)
+        if path not in self.contents:
+            assert not os.path.lexists(full_path), context
         elif content is not None:
-            assert seen.stat().st_size == len(content), about
-            assert seen.read_bytes() == content, about
+            assert full_path.stat().st_size == len(content), context
+            assert full_path.read_bytes() == content, context
         else:
             start = f"{path}/".lstrip("/")
-            names = {one.removeprefix(start) for one in self.known if one and one.startswith(start)}
-            expected = {one: self.known[start + one] for one in names if "/" not in one}
-            assert set(os.listdir(seen)) == set(expected), about
-            assert seen.stat().st_nlink == 2 + list(expected.values()).count(None), about
+            names = {other.removeprefix(start) for other in self.contents if other and other.startswith(start)}
+            expected = {name: self.contents[start + name] for name in names if "/" not in name}
+            assert set(os.listdir(full_path)) == set(expected), context
+            assert full_path.stat().st_nlink == 2 + list(expected.values()).count(None), context
 
 
 CHANGES: Final = (
@@ -233,47 +236,47 @@ def mounts(module_home: Path) -> Iterator[list[Path]]:
         yield [cluster.mount(name) for name in ("one", "two", "three")]
 
 
-def change_and_look(mounts: list[Path], seed: int, steps: int) -> None:
+def change_and_check(mounts: list[Path], seed: int, steps: int) -> None:
     tree = Tree(seed, mounts)
     for _ in range(steps):
         tree.step()
     for mount in mounts:
-        for path in tree.known:
-            tree.look(mount, path, "in the end")
+        for path in tree.contents:
+            tree.check(mount, path, "in the end")
 
 
 @pytest.mark.budget(full_s=15)
-def test_every_change_shows_at_once_on_another_mount(mounts: list[Path], budget: Budget) -> None:
-    """One worker, because the changes of others make the kernel look names up again, which could hide an old one."""
+def test_every_change_is_immediately_visible_on_another_mount(mounts: list[Path], budget: Budget) -> None:
+    """Only one worker runs, because concurrent changes make the kernel repeat lookups, which could hide a stale entry."""
     for seed in budget.seeds():
-        change_and_look(mounts, seed, 100)
+        change_and_check(mounts, seed, 100)
 
 
-def test_changes_of_several_programs_show_at_once(mounts: list[Path], budget: Budget) -> None:
+def test_concurrent_changes_are_immediately_visible_on_other_mounts(mounts: list[Path], budget: Budget) -> None:
     with ThreadPoolExecutor(WORKERS) as workers:
         for seed in budget.seeds():
             worker_seeds = range(seed * WORKERS, (seed + 1) * WORKERS)
-            list(workers.map(lambda worker_seed: change_and_look(mounts, worker_seed, 50), worker_seeds))
+            list(workers.map(lambda worker_seed: change_and_check(mounts, worker_seed, 50), worker_seeds))
 
 
-def test_a_directory_that_is_found_while_it_is_made(mounts: list[Path]) -> None:
-    """Its maker must not believe to be the only one that knows it."""
-    one, two, three = mounts
-    with ThreadPoolExecutor(2) as others:
+def test_a_directory_looked_up_during_its_mkdir_stays_coherent(mounts: list[Path]) -> None:
+    """The creating mount must not assume that no other mount knows the new directory."""
+    first, second, third = mounts
+    with ThreadPoolExecutor(2) as pool:
         for number in range(30):
-            made = f"found{number}"
-            os.listdir(three)  # has it in its cache, and delays the answer to `mkdir`
-            looks = [others.submit(wait_for, (mount / made).exists, "the directory") for mount in (two, three)]
-            (one / made).mkdir()
+            directory = f"found{number}"
+            os.listdir(third)  # caches the parent, so its invalidation delays the reply to `mkdir`
+            lookups = [pool.submit(wait_for, (mount / directory).exists, "the directory") for mount in (second, third)]
+            (first / directory).mkdir()
             for name in ("first", "second"):
-                (one / made / name).touch()
-                assert (two / made / name).exists()
-            for look in looks:
-                look.result()
+                (first / directory / name).touch()
+                assert (second / directory / name).exists()
+            for lookup in lookups:
+                lookup.result()
 
 
-def test_mounts_that_change_one_page_at_the_same_time_do_not_wait_for_each_other(mounts: list[Path]) -> None:
-    """A deadlock would last until the leader ends a mount's stream."""
+def test_concurrent_writes_to_one_page_from_several_mounts_do_not_deadlock(mounts: list[Path]) -> None:
+    """A deadlock would last until the leader closes a mount's stream."""
 
     def change(mount: Path) -> None:
         with open(os.open(mount / "page", os.O_CREAT | os.O_RDWR | os.O_SYNC), "r+b", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""A server with many inodes has them all after a crash and after a stop. bench/large_trees.py measures its start."""
+"""A server with many inodes loses none in a crash or a clean stop. bench/large_trees.py measures its startup time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.real.offline import violations
 
 
 @pytest.mark.full
-def test_twenty_thousand_inodes(home: Path) -> None:
+def test_twenty_thousand_inodes_survive_a_crash_and_a_restart(home: Path) -> None:
     count = 20_000
     with Cluster(home) as cluster:
         cluster.start()

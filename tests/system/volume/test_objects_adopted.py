@@ -1,6 +1,4 @@
-"""Objects have one owner, whatever the store's URL: an existing volume keeps its objects, those of a lost one can be taken
-over.
-"""
+"""Objects have one owner, however the store's URL is spelled. Only the objects of a lost volume can be adopted."""
 
 from __future__ import annotations
 
@@ -39,13 +37,14 @@ def test_adoption_by_another_spelling_of_the_store_is_refused(home: Path) -> Non
             assert refused.returncode == 1, spelling
             assert "uses these objects" in refused.stderr
         shutil.copytree(home / "objects", home / "copied")
-        keelfs("volume", "load", home / "dump", copy, "--adopt", "--store", f"file://{home}/copied")  # these are nobody else's
+        # No volume owns the copies.
+        keelfs("volume", "load", home / "dump", copy, "--adopt", "--store", f"file://{home}/copied")
 
 
 def test_a_second_adoption_keeps_the_data_of_the_first_adopters_backups(home: Path) -> None:
     store = f"file://{home}/objects"
 
-    def collected(url: str) -> int:
+    def objects_after_gc(url: str) -> int:
         keelfs("gc", url, "--delete", "--older-than", "0s")
         return len(list((home / "objects").rglob("*_0_100000")))
 
@@ -66,12 +65,12 @@ def test_a_second_adoption_keeps_the_data_of_the_first_adopters_backups(home: Pa
         third.server.start()
         keelfs("volume", "load", home / "early", third.url, "--adopt")
         for archive in archives:
-            assert collected(third.url) == 1
+            assert objects_after_gc(third.url) == 1
             assert "now frees the objects" in keelfs("backup", "delete", store, "--cluster", archive, "--yes").stderr
-        assert collected(third.url) == 0
+        assert objects_after_gc(third.url) == 0
 
 
-def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(home: Path) -> None:
+def test_objects_can_be_adopted_from_a_lost_cluster_but_not_from_a_live_one(home: Path) -> None:
     store = f"file://{home}/objects"
     with cluster_at(home / "first", store) as first, cluster_at(home / "second", store) as second:
         first.start_mounted()
@@ -85,19 +84,19 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
         assert "belong to volume 'test' of cluster" in refused.stderr
         assert "still exists. To adopt its objects, stop its cluster first" in refused.stderr
 
-        first.server.kill()  # as far as anybody can tell it is lost
+        first.server.kill()  # indistinguishable from a lost cluster
         keelfs(*restore)
         new = second.mount("mnt")
         assert (new / "f").read_bytes() == b"x" * 100_000
 
-        # It comes back, and must not delete what has another owner now.
+        # The first cluster returns, and must not delete the objects that the second has adopted.
         first.server.start()
         (first.mountpoint / "f").unlink()
         wait_for(lambda: "belong to volume" in (first.home / "mnt.log").read_text(), "the old mount to be stopped")
         assert "belong to volume" in keelfs("gc", first.url, "--delete", "--older-than", "0s", check=False).stderr
         first.unmount("mnt")
-        again = keelfs("mount", "-d", first.url, first.mountpoint, check=False)
-        assert "belong to volume" in again.stderr
+        remount = keelfs("mount", "-d", first.url, first.mountpoint, check=False)
+        assert "belong to volume" in remount.stderr
         assert "no objects were removed" in keelfs("volume", "destroy", first.url, "--yes", "--force").stderr
         second.unmount("mnt")
         shutil.rmtree(home / "second" / "mnt.cache", ignore_errors=True)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.full
 BLOCKS = "*_0_*"
 
 
-def spilled(cluster: Cluster, count: int, size: int) -> dict[str, bytes]:
+def create_spilled_files(cluster: Cluster, count: int, size: int) -> dict[str, bytes]:
     """Fill the directory `d` with spilled files, and return their contents."""
     folder = cluster.mountpoint / "d"
     folder.mkdir()
@@ -39,13 +39,13 @@ def contents_of(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
+def test_spilled_data_larger_than_a_frame_is_dumped_compacted_and_mirrored(home: Path) -> None:
     with Cluster(home) as cluster, ExitStack() as stack:
         cluster.start("--block-size", "256KiB")
         cluster.mount("mnt")
         mirror = stack.enter_context(cluster.mirror("mirror"))
         mirror.server.start()
-        contents = spilled(cluster, PAYLOAD_MAX // SPILL_MAX + 2, SPILL_MAX)
+        contents = create_spilled_files(cluster, PAYLOAD_MAX // SPILL_MAX + 2, SPILL_MAX)
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
         assert answer(cluster, "compact", cluster.url)["spilled_bytes"] == len(contents) * SPILL_MAX
@@ -57,21 +57,21 @@ def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
         cluster.keelfs("fsck", "--deep", cluster.url)
 
 
-def test_a_damaged_pack_is_read_once_and_names_all_its_files(home: Path) -> None:
+def test_fsck_reads_a_damaged_pack_once_and_lists_all_its_files(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
-        contents = spilled(cluster, 10, 5000)
+        contents = create_spilled_files(cluster, 10, 5000)
         cluster.keelfs("compact", cluster.url)
         assert answer(cluster, "file", "info", cluster.mountpoint / "d" / "0")["chunks"][0]["extents"][0]["owners"] == 10
         (pack,) = cluster.objects(BLOCKS)
         pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
-        found = json.loads(cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False).stdout)
-        assert (found["counts"], found["read_bytes"]) == ({"O3": 1}, pack.stat().st_size)
-        assert sorted(found["findings"][0]["paths"]) == [f"/d/{name}" for name in contents]
+        report = json.loads(cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False).stdout)
+        assert (report["counts"], report["read_bytes"]) == ({"O3": 1}, pack.stat().st_size)
+        assert sorted(report["findings"][0]["paths"]) == [f"/d/{name}" for name in contents]
 
 
 @pytest.mark.leases
-def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home: Path) -> None:
+def test_small_files_share_few_objects_and_compaction_frees_their_space(home: Path) -> None:
     size = 10_000
     contents = {str(number): os.urandom(size) for number in range(1000)}
     with Cluster(home) as cluster:
@@ -92,12 +92,12 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
         # Until the server has reaped the removed files, they own their packs.
         wait_for(lambda: not answer(cluster, "compact", "--dry-run", cluster.url)["skipped_packs"], "the files to be reaped")
         assert cluster.objects(BLOCKS) <= packs
-        done = answer(cluster, "compact", cluster.url)
-        assert done["freed_bytes"] >= 800 * size
-        wait_for(lambda: len(cluster.objects(BLOCKS)) == 1 + len(contents) - done["compacted"], "the old packs to go")
-        found = answer(cluster, "gc", cluster.url, "--delete", "--older-than", "0s")
-        assert found["leaked"]["objects"] == 0
-        assert found["live"]["bytes"] < (len(contents) + 1) * size
+        compaction = answer(cluster, "compact", cluster.url)
+        assert compaction["freed_bytes"] >= 800 * size
+        wait_for(lambda: len(cluster.objects(BLOCKS)) == 1 + len(contents) - compaction["compacted"], "the old packs to go")
+        gc_report = answer(cluster, "gc", cluster.url, "--delete", "--older-than", "0s")
+        assert gc_report["leaked"]["objects"] == 0
+        assert gc_report["live"]["bytes"] < (len(contents) + 1) * size
         assert contents_of(folder) == contents_of(cluster.mount("other") / "d") == contents
         cluster.keelfs("fsck", "--deep", cluster.url)
 
@@ -106,7 +106,7 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--trash-days", "1")
         mount = cluster.mount("mnt", "-o", "async")
-        contents = spilled(cluster, 10, 5000)
+        contents = create_spilled_files(cluster, 10, 5000)
         cluster.keelfs("compact", cluster.url)
         (pack,) = cluster.objects(BLOCKS)
         for name in list(contents)[5:]:
@@ -114,8 +114,8 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
             del contents[name]
         assert "files in the trash" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr
         hour = next((mount / ".trash").iterdir())
-        for own in (hour.parent, hour, next(hour.iterdir())):
-            assert "-mindepth 3 -delete" in cluster.keelfs("file", "remove", own, "--skip-trash", check=False).stderr
+        for trash_dir in (hour.parent, hour, next(hour.iterdir())):
+            assert "-mindepth 3 -delete" in cluster.keelfs("file", "remove", trash_dir, "--skip-trash", check=False).stderr
         subprocess.run(["find", mount / ".trash", "-mindepth", "3", "-delete"], check=True)
         wait_for(lambda: answer(cluster, "compact", "--dry-run", cluster.url)["copied_bytes"], "the files to be reaped")
         assert answer(cluster, "compact", cluster.url)["copied_bytes"]

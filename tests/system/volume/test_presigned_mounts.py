@@ -1,4 +1,4 @@
-"""Real mounts without keys of the bucket, together with moves, dumps, mirrors and failover."""
+"""Real mounts without the bucket's keys (presigned URLs), combined with moves, dumps, mirrors and failover."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
 
-FILES = {str(at): random.Random(at).randbytes(size) for at, size in enumerate([*[20_000] * 30, 5 << 20])}
+FILES = {str(number): random.Random(number).randbytes(size) for number, size in enumerate([*[20_000] * 30, 5 << 20])}
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
 
 def blocks(url: str) -> set[str]:
     with closing(open_store(url)) as store:
-        return {one.key for one in store.list(f"{VOLUME}/chunks/")}
+        return {info.key for info in store.list(f"{VOLUME}/chunks/")}
 
 
 def write(folder: Path) -> None:
@@ -50,7 +50,7 @@ def is_complete(folder: Path) -> bool:
     return {path.name: path.read_bytes() for path in folder.iterdir()} == FILES
 
 
-def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictS3) -> None:
+def test_running_mounts_switch_to_presigned_urls_and_new_mounts_need_no_keys(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         old = cluster.start_mounted()
         write(old / "before")
@@ -71,22 +71,22 @@ def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictS
         assert not any("X-Amz-Signature" in cluster.log(name) for name in ("mnt", "new", "n1"))
 
 
-def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
+def test_presigned_mounts_work_after_a_store_move_a_load_and_a_claim(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
         writer, reader, second = cluster.mount("writer"), cluster.mount("reader"), place(s3, "second")
         write(writer / "a")
-        seen = []
+        complete_before_copy = []
 
         def before_the_copy(message: str) -> None:
             if "copying" in message:
-                seen.append(is_complete(reader / "a"))
+                complete_before_copy.append(is_complete(reader / "a"))
                 write(writer / "b")
 
         with cluster.admin() as client:
             move(client, VOLUME, second, before_the_copy, settle_s=0)
-        assert seen == [True]
+        assert complete_before_copy == [True]
         assert is_complete(reader / "b")
         assert blocks(place(s3)) < blocks(second)
         keelfs("volume", "dump", cluster.url, home / "dump")
@@ -107,7 +107,7 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
 
 @pytest.mark.parametrize("has_store", [False, True])
 @pytest.mark.rotating(2)
-def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
+def test_a_mirror_presigns_urls_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
@@ -130,7 +130,7 @@ def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool
             assert all(is_complete(there / name) for name in "abc")
 
 
-def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
+def test_a_new_leader_presigns_urls_and_deletes_objects(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
@@ -145,7 +145,7 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
         wait_for(lambda: not blocks(place(s3)), "the leader to delete the objects")
 
 
-def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictS3) -> None:
+def test_a_warm_up_of_encrypted_data_needs_no_store_credentials(home: Path, s3: StrictS3) -> None:
     key = ("--key-file", home / "key")
     keelfs("volume", "key", "create", key[1])
     with Cluster(home, store=place(s3)) as cluster:
@@ -159,7 +159,7 @@ def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: 
         assert not s3.presigned
 
 
-def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(home: Path, s3: StrictS3) -> None:
+def test_a_writer_sees_no_error_during_a_volume_move_and_leader_transfers(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3), groups=2) as cluster:
         cluster.start("--data-access", "presigned", "--group", 1)
         cluster.env |= NO_KEYS

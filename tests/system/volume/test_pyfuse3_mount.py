@@ -30,10 +30,10 @@ def pair(module_home: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def lib(pair: Cluster, request: pytest.FixtureRequest) -> Path:
-    made = pair.home / "lib" / str(request.node.name)
-    made.mkdir()
-    wait_for((pair.home / "raw" / made.name).exists, "the directory on the other mount")
-    return made
+    directory = pair.home / "lib" / str(request.node.name)
+    directory.mkdir()
+    wait_for((pair.home / "raw" / directory.name).exists, "the directory on the other mount")
+    return directory
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_a_url_with_several_nodes_can_be_mounted(pair: Cluster, lib: Path) -> No
     pair.unmount("several")
 
 
-def test_files(lib: Path, raw: Path) -> None:
+def test_pyfuse3_writes_appends_truncates_and_maps_files(lib: Path, raw: Path) -> None:
     data = bytearray(noise(1_500_000))
     (lib / "f").write_bytes(data)
     assert (lib / "f").read_bytes() == data
@@ -61,9 +61,9 @@ def test_files(lib: Path, raw: Path) -> None:
         file.seek(700_000)
         file.write(b"changed")
         data[700_000:700_007] = b"changed"
-    with open(lib / "f", "ab") as end:
-        end.write(b"the end")
-        os.fsync(end.fileno())
+    with open(lib / "f", "ab") as appender:
+        appender.write(b"the end")
+        os.fsync(appender.fileno())
     data += b"the end"
     wait_for((raw / "f").exists, "the file on the other mount")
     assert (raw / "f").read_bytes() == data
@@ -78,7 +78,7 @@ def test_files(lib: Path, raw: Path) -> None:
 
 
 @pytest.mark.full
-def test_names_and_attributes(lib: Path, raw: Path) -> None:
+def test_pyfuse3_changes_names_and_attributes(lib: Path, raw: Path) -> None:
     (lib / "d/e").mkdir(parents=True)
     for number in range(500):
         (lib / f"d/e/{number:03}").touch()
@@ -108,7 +108,7 @@ def test_names_and_attributes(lib: Path, raw: Path) -> None:
     assert os.statvfs(lib).f_blocks > 0
 
 
-def test_a_file_without_a_name(lib: Path) -> None:
+def test_an_unlinked_open_file_stays_readable(lib: Path) -> None:
     with open(lib / "f", "w+b") as unnamed:
         unnamed.write(noise(600_000))
         unnamed.flush()
@@ -119,7 +119,7 @@ def test_a_file_without_a_name(lib: Path) -> None:
 
 
 @pytest.mark.full
-def test_close_to_open_with_the_other_driver(lib: Path, raw: Path) -> None:
+def test_close_to_open_consistency_holds_between_the_two_drivers(lib: Path, raw: Path) -> None:
     (lib / "f").touch()
     wait_for((raw / "f").exists, "the file on the other mount")
     with open(lib / "f", "rb"), open(raw / "f", "rb"):  # open on both sides all the while
@@ -131,15 +131,15 @@ def test_close_to_open_with_the_other_driver(lib: Path, raw: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_end_stores_everything(pair: Cluster) -> None:
-    """Last: by umount, and by SIGTERM."""
+def test_unmount_and_sigterm_store_all_written_data(pair: Cluster) -> None:
+    """This test must run last, because it stops the module's pyfuse3 mount."""
     (pair.home / "lib/last").write_bytes(noise(2_000_000, 1))
     pair.unmount("lib")
     assert (pair.home / "raw/last").read_bytes() == noise(2_000_000, 1)
     path = pair.mount("lib", "--driver", "pyfuse3")
     (path / "last2").write_bytes(noise(2_000_000, 2))
     process = pair.mounts.pop("lib")
-    process.tell(signal.SIGTERM)
+    process.send_signal(signal.SIGTERM)
     assert process.wait() == 0
     assert not os.path.ismount(path)
     assert (pair.home / "raw/last2").read_bytes() == noise(2_000_000, 2)

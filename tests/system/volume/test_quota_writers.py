@@ -42,10 +42,10 @@ def pair(home: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-class Wrote(NamedTuple):
+class WriteOutcome(NamedTuple):
     path: Path
     seed: int
-    size: int  # bytes that write(2) took
+    size: int  # bytes that write(2) accepted
     refusal: int  # errno of the write that was refused
     late: int  # errno of fsync or close
 
@@ -54,17 +54,17 @@ def content(seed: int, size: int) -> bytes:
     return random.Random(seed).randbytes(64 << 10) * (size // (64 << 10) + 1)
 
 
-def fill(path: Path, seed: int) -> Wrote:
-    """Write until it is refused, in pieces of any size."""
+def fill(path: Path, seed: int) -> WriteOutcome:
+    """Write pieces of random sizes until a write fails."""
     sizes = random.Random(-seed - 1)
     pattern = content(seed, 256 << 10)
     size = refusal = late = 0
     fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
     try:
         while not refusal:
-            at = size % (64 << 10)
+            offset = size % (64 << 10)
             try:
-                size += os.write(fd, pattern[at : at + sizes.choice((4096, 10_000, 65_536, 131_072))])
+                size += os.write(fd, pattern[offset : offset + sizes.choice((4096, 10_000, 65_536, 131_072))])
             except OSError as error:
                 refusal = error.errno or -1
         os.fsync(fd)
@@ -72,49 +72,53 @@ def fill(path: Path, seed: int) -> Wrote:
         late = error.errno or -1
     finally:
         os.close(fd)
-    return Wrote(path, seed, size, refusal, late)
+    return WriteOutcome(path, seed, size, refusal, late)
 
 
-def run(client: AdminClient, volume: str, mounts: list[Path], limit: int, disturb: Callable[[], None] = lambda: None) -> None:
-    """Fill a directory of a volume from all sides; `disturb` runs meanwhile."""
+def fill_to_limit(
+    client: AdminClient, volume: str, mounts: list[Path], limit: int, disturb: Callable[[], None] = lambda: None
+) -> None:
+    """Fill a directory with a quota of `limit` bytes from all mounts while `disturb` runs, and check the result."""
     (mounts[0] / "full").mkdir()
-    whose = admin_pb2.QuotaAccount(volume=volume, path="full")
-    client.set_quota(admin_pb2.SetQuotaRequest(account=whose, bytes=limit))
+    account = admin_pb2.QuotaAccount(volume=volume, path="full")
+    client.set_quota(admin_pb2.SetQuotaRequest(account=account, bytes=limit))
     for mount in mounts:
         wait_for((mount / "full").exists, "the directory on every mount")
-    looks: list[int] = []
+    usage_samples: list[int] = []
     done = threading.Event()
 
     def watch() -> None:
         while not done.is_set():
-            looks.append(client.quota(whose).bytes_used)
+            usage_samples.append(client.quota(account).bytes_used)
             let_pass(0.01, "between samples")
 
     with ThreadPoolExecutor(WRITERS + 2) as threads:
-        others = [threads.submit(watch), threads.submit(disturb)]
-        paths = [mounts[at % len(mounts)] / "full" / f"f{at}" for at in range(WRITERS)]
+        helpers = [threads.submit(watch), threads.submit(disturb)]
+        paths = [mounts[number % len(mounts)] / "full" / f"f{number}" for number in range(WRITERS)]
         try:
-            wrote = list(threads.map(fill, paths, range(WRITERS)))
+            outcomes = list(threads.map(fill, paths, range(WRITERS)))
         finally:
             done.set()
-        for other in others:
-            other.result()
-    assert len(looks) > 3
-    assert max(looks) <= limit
-    assert [one for one in wrote if one.refusal != errno.EDQUOT or one.late] == []
-    assert client.quota(whose).bytes_used == limit, [one.size for one in wrote]
-    for one in wrote:
+        for helper in helpers:
+            helper.result()
+    assert len(usage_samples) > 3
+    assert max(usage_samples) <= limit
+    assert [outcome for outcome in outcomes if outcome.refusal != errno.EDQUOT or outcome.late] == []
+    assert client.quota(account).bytes_used == limit, [outcome.size for outcome in outcomes]
+    for outcome in outcomes:
         for mount in mounts:
-            assert (mount / "full" / one.path.name).read_bytes() == content(one.seed, one.size)[: one.size], one
+            assert (mount / "full" / outcome.path.name).read_bytes() == content(outcome.seed, outcome.size)[: outcome.size], (
+                outcome
+            )
 
 
 def test_sixteen_writers_fill_a_directory_to_its_limit(pair: Cluster) -> None:
     with contextlib.closing(client_for(server_admin_addresses(pair.url, ""))) as client:
-        run(client, VOLUME, [pair.home / "a", pair.home / "b"], 32 * MIB)
+        fill_to_limit(client, VOLUME, [pair.home / "a", pair.home / "b"], 32 * MIB)
 
 
-def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
-    """What was reserved is lost with the leader; clients ask again for what they hold."""
+def test_a_quota_is_enforced_across_failovers(home: Path) -> None:
+    """Reservations are lost with the leader, so clients request theirs again from the new leader."""
     with Cluster(home, 3) as cluster:
         cluster.start()
         mounts = [cluster.mount("one"), cluster.mount("two")]
@@ -127,23 +131,25 @@ def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
                 cluster.nodes[leader].start()
                 cluster.healthy()
 
-        with cluster.connect(cluster.plan.admin_addresses) as client:  # any of them may be gone
-            run(client, VolumeUrl.parse(cluster.url).volume, mounts, 512 * MIB, lose_leaders)
+        with cluster.connect(cluster.plan.admin_addresses) as client:  # any node may be down
+            fill_to_limit(client, VolumeUrl.parse(cluster.url).volume, mounts, 512 * MIB, lose_leaders)
         for name in ("one", "two"):
             cluster.unmount(name)
         cluster.same_state()
 
 
 def add_files(folder: Path, count: int | None) -> int:
-    """Make a directory with `count` small files, or with as many as the quota allows. Each has its path as contents, and
-    every fourth is then extended to 2 MiB. Returns how many were written."""
+    """Create a directory with `count` small files, or with as many as the quota allows, and return their number.
+
+    Each file contains its own path, and every fourth is then extended to 2 MiB.
+    """
     folder.mkdir()
     for number in itertools.islice(itertools.count(), count):
         try:
             with open(folder / str(number), "xb", buffering=0) as file:
                 file.write(f"{folder.name}/{number}".encode())
                 if number % 4 == 0:
-                    with contextlib.suppress(OSError):  # smaller files take the rest
+                    with contextlib.suppress(OSError):  # smaller files use up the remaining quota
                         os.posix_fallocate(file.fileno(), 0, 2 * MIB)
         except OSError as error:
             assert (count, error.errno) == (None, errno.EDQUOT)  # noqa: PT017
@@ -152,7 +158,7 @@ def add_files(folder: Path, count: int | None) -> int:
 
 
 @pytest.mark.skipif(DURABILITY != "async", reason="needs leases")
-def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: Path) -> None:
+def test_leaseholders_fill_a_user_quota_exactly_across_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         tops = [cluster.mount("one"), cluster.mount("two")]
@@ -168,7 +174,7 @@ def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: 
 
         add_under_leases("before")
         leader = cluster.leader()
-        cluster.freeze(leader)  # so the mounts answer changes that no server gets
+        cluster.freeze(leader)  # so the mounts acknowledge changes that reach no server
         for top in tops:
             folder = top / f"before-{top.name}"
             assert as_user(ALICE, partial((folder / "20").write_text, f"{folder.name}/20")) > 0
@@ -180,17 +186,18 @@ def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: 
 
         leader = cluster.leader()
         writers = {top.name: Fork(lambda top=top: become(ALICE) or add_files(top / top.name, None)) for top in tops}
-        whose = admin_pb2.QuotaAccount(volume=VOLUME, kind=QUOTA_USER, number=ALICE.uid)
+        account = admin_pb2.QuotaAccount(volume=VOLUME, kind=QUOTA_USER, number=ALICE.uid)
         with cluster.admin() as client:
-            wait_for(lambda: client.quota(whose).bytes_used > 100 * MIB, "the writers")
+            wait_for(lambda: client.quota(account).bytes_used > 100 * MIB, "the writers")
             cluster.kill(leader)
             written |= {name: writer.result() for name, writer in writers.items()}
-            written["rest"] = as_user(ALICE, partial(add_files, tops[0] / "rest", None))  # what the other had reserved
+            # Use up the other mount's reservation.
+            written["rest"] = as_user(ALICE, partial(add_files, tops[0] / "rest", None))
             for name, count in written.items():
                 for top, number in itertools.product(tops, range(count)):
                     with open(top / name / str(number), "rb") as file:
                         assert file.read(100).rstrip(b"\0") == f"{name}/{number}".encode()
-            assert client.quota(whose).bytes_used == 600 * MIB, written
+            assert client.quota(account).bytes_used == 600 * MIB, written
         cluster.nodes[leader].start()
         for top in tops:
             cluster.unmount(top.name)

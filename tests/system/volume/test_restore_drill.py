@@ -1,6 +1,7 @@
-"""The restore drill with real servers, mounts and stores: a volume with everything comes back from a dump and from a backup,
-whole and one directory of it, and is worked with. Every combination of settings is in
-tests/unit/core/test_core_restore_drill.py.
+"""The restore drill with real servers, mounts and stores.
+
+A volume that uses every feature is restored from a dump and from a backup, and one of its directories from a dump. The copies
+are then used. tests/unit/core/test_core_restore_drill.py covers every combination of settings.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from tests.kit import acl_text
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.stores.object_servers import Bucket, Folder
-from tests.kit.trees import fill, seen
+from tests.kit.trees import describe_tree, fill
 
 ACL = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
 
 
 class Drill:
-    """A cluster, and commands that may use its store."""
+    """Runs commands against a cluster, with the credentials of its store."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -35,20 +36,22 @@ class Drill:
         return json.loads(self.run(*arguments, "--json"))
 
 
-def removed(drill: Drill, target: object) -> list[tuple[Any, ...]]:
-    """What the trash has, as its users know it."""
-    facts = ("path", "hour", "uid", "size", "directory", "place")
-    return sorted(tuple(one[fact] for fact in facts) for one in drill.json("trash", "list", target))
+def trash_entries(drill: Drill, target: object) -> list[tuple[Any, ...]]:
+    """Return the user-visible fields of each entry in the trash."""
+    fields = ("path", "hour", "uid", "size", "directory", "place")
+    return sorted(tuple(entry[field] for field in fields) for entry in drill.json("trash", "list", target))
 
 
 def limits(drill: Drill, target: object) -> list[dict[str, Any]]:
-    """Who may hold how much, and holds it; directories by their paths."""
-    found = [one | {"volume": ""} for one in drill.json("quota", "list", target)]
-    return [one | {"number": 0} if one["kind"] == "directory" else one for one in found]
+    """Return the quotas and their usage, without the volume name and the inode numbers of directories, so that copies can be
+    compared.
+    """
+    quotas = [quota | {"volume": ""} for quota in drill.json("quota", "list", target)]
+    return [quota | {"number": 0} if quota["kind"] == "directory" else quota for quota in quotas]
 
 
-def make(drill: Drill, root: Path) -> None:
-    """Something of everything that a volume may have."""
+def populate(drill: Drill, root: Path) -> None:
+    """Fill the volume with files, ACLs, extended attributes, quotas, a clone and trash entries."""
     fill(root, seed=7, files=12)
     os.setxattr(root / "d1", "system.posix_acl_default", ACL)
     (root / "d1" / "heir").write_text("x")
@@ -67,7 +70,7 @@ def make(drill: Drill, root: Path) -> None:
 
 
 def work_on(drill: Drill, root: Path, *, has_removed: bool) -> None:
-    """What people do with a volume that came back."""
+    """Use a restored volume: create and remove files, restore them from the trash, and empty the trash."""
     if has_removed:
         drill.run("trash", "restore", root, "d2")
         assert (root / "d2" / "e2" / "gone").read_text() == "removed first"
@@ -77,21 +80,23 @@ def work_on(drill: Drill, root: Path, *, has_removed: bool) -> None:
     assert (root / "new").read_text() == "new"
     shutil.rmtree(root / "e1", ignore_errors=True)
     (root / "new").unlink()
-    for removed_here in root.glob(".trash/*/*/*"):
-        shutil.rmtree(removed_here) if removed_here.is_dir() and not removed_here.is_symlink() else removed_here.unlink()
-    assert removed(drill, root) == []
+    for entry in root.glob(".trash/*/*/*"):
+        shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+    assert trash_entries(drill, root) == []
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["file", "s3"])
-def test_a_volume_with_everything_comes_back(kind: str, home: Path, request: pytest.FixtureRequest) -> None:
+def test_a_volume_using_every_feature_is_restored_from_a_dump_and_a_backup(
+    kind: str, home: Path, request: pytest.FixtureRequest
+) -> None:
     store = Folder(home / "objects") if kind == "file" else Bucket(cast("int", request.getfixturevalue("moto")))
     with Cluster(home, store=store.url, env=store.env) as cluster:
         cluster.server.env |= store.env
         cluster.start("--trash-days", "1")
         root, drill = cluster.mount("mnt"), Drill(cluster)
-        make(drill, root)
-        wanted, in_trash, quotas = seen(root), removed(drill, root), limits(drill, root)
+        populate(drill, root)
+        expected, in_trash, quotas = describe_tree(root), trash_entries(drill, root), limits(drill, root)
         assert len(in_trash) > 3
         drill.run("volume", "dump", root, home / "whole")
         drill.run("volume", "dump", root / "d1", home / "part")
@@ -104,14 +109,14 @@ def test_a_volume_with_everything_comes_back(kind: str, home: Path, request: pyt
         drill.run("backup", "restore", store.url, f"{server}/restored", "--volume", VOLUME)
         for name in ("loaded", "restored"):
             copy = cluster.mount(name, url=f"{server}/{name}")
-            assert seen(copy) == wanted
-            assert removed(drill, copy) == in_trash
+            assert describe_tree(copy) == expected
+            assert trash_entries(drill, copy) == in_trash
             assert limits(drill, copy) == quotas
             work_on(drill, copy, has_removed=True)
         part = cluster.mount("part-mnt", url=f"{server}/part")
-        assert seen(part) == seen(root / "d1")
-        assert removed(drill, part) == []
+        assert describe_tree(part) == describe_tree(root / "d1")
+        assert trash_entries(drill, part) == []
         work_on(drill, part, has_removed=False)
-        assert seen(root) == wanted
+        assert describe_tree(root) == expected
         drill.run("fsck", "--metadata-only", server)
         assert drill.json("quota", "check", part)["wrong"] in (0, [])

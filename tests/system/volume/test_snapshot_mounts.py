@@ -27,12 +27,12 @@ def run(*arguments: object) -> int:
 
 @pytest.fixture
 def volume(cluster: Cluster, here: Path) -> Iterator[keelfs.Volume]:
-    with keelfs.Volume(f"{cluster.url}/{here.name}") as opened:
-        yield opened
+    with keelfs.Volume(f"{cluster.url}/{here.name}") as volume:
+        yield volume
 
 
-def versions(data: Path, volume: keelfs.Volume) -> Path:
-    """The snapshot has OLD, which the mount wrote under a lease, and the live file NEW."""
+def create_versions(data: Path, volume: keelfs.Volume) -> Path:
+    """Write OLD to a file under a lease, take a snapshot, and overwrite the file with NEW. Return the snapshot's path."""
     (data / "sub").mkdir(parents=True)
     assert not volume.exists("data/.snapshots")
     (data / "sub/f").write_bytes(OLD)
@@ -44,38 +44,43 @@ def versions(data: Path, volume: keelfs.Volume) -> Path:
     return data / ".snapshots/v1"
 
 
-def read_with_programs(data: Path, then: Path, out: Path) -> None:
+def read_with_programs(data: Path, snapshot: Path, out: Path) -> None:
     assert os.listdir(data) == ["sub"]
-    assert run("diff", "-r", data / "sub", then / "sub") == 1
+    assert run("diff", "-r", data / "sub", snapshot / "sub") == 1
     assert run("tar", "cf", out / "tar", "-C", data, "sub/f", ".snapshots/v1/sub/f") == 0
     with tarfile.open(out / "tar") as archive:
-        assert [one.isreg() for one in archive] == [True, True]
-    assert run("cp", "-a", then, data / "copy") == 0
+        assert [member.isreg() for member in archive] == [True, True]
+    assert run("cp", "-a", snapshot, data / "copy") == 0
     assert (data / "copy/sub/f").read_bytes() == OLD
     assert (data / "copy/sub/f").samefile(data / "copy/sub/link")
     if shutil.which("rsync"):
         assert run("rsync", "-aHR", f"{data}/./sub", f"{data}/./.snapshots/v1", out) == 0
-        assert [(one / "sub/f").read_bytes() for one in (out, out / ".snapshots/v1")] == [NEW, OLD]
-    assert (then / "sub/../../..").samefile(data)
-    mode = (then / "sub").stat().st_mode
-    for change in ((then / "new").touch, (then / "sub/f").unlink, lambda: (then / "sub").chmod(mode), then.rmdir):
+        assert [(directory / "sub/f").read_bytes() for directory in (out, out / ".snapshots/v1")] == [NEW, OLD]
+    assert (snapshot / "sub/../../..").samefile(data)
+    mode = (snapshot / "sub").stat().st_mode
+    for change in (
+        (snapshot / "new").touch,
+        (snapshot / "sub/f").unlink,
+        lambda: (snapshot / "sub").chmod(mode),
+        snapshot.rmdir,
+    ):
         with pytest.raises(OSError, match="Read-only"):
             change()
 
 
-def test_programs_tell_old_from_new(here: Path, volume: keelfs.Volume, tmp_path: Path) -> None:
+def test_programs_distinguish_a_snapshot_from_the_live_files(here: Path, volume: keelfs.Volume, tmp_path: Path) -> None:
     data = here / "data"
-    then = versions(data, volume)
-    read_with_programs(data, then, tmp_path)
+    snapshot = create_versions(data, volume)
+    read_with_programs(data, snapshot, tmp_path)
     assert volume.read_bytes("data@v1/sub/f") == OLD
-    with keelfs.Volume(f"{volume.url}/data@v1") as inside:
-        assert inside.read_bytes("sub/f") == OLD
-        assert inside.statvfs(".").f_flag & os.ST_RDONLY
+    with keelfs.Volume(f"{volume.url}/data@v1") as snapshot_volume:
+        assert snapshot_volume.read_bytes("sub/f") == OLD
+        assert snapshot_volume.statvfs(".").f_flag & os.ST_RDONLY
         with pytest.raises(OSError, match="mounted"):
             volume.delete_snapshot("data", "v1")
     volume.write_bytes("data@v2", b"a real name")
     assert fsspec.filesystem("keel").cat_file(f"{volume.url}/data@v1/sub/f") == OLD
-    with open(then / "sub/f", "rb", buffering=0) as file:
+    with open(snapshot / "sub/f", "rb", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_SH)
         fcntl.lockf(file, fcntl.LOCK_SH)
         assert file.read(10) == OLD[:10]
@@ -85,22 +90,22 @@ def test_programs_tell_old_from_new(here: Path, volume: keelfs.Volume, tmp_path:
         with pytest.raises(OSError, match=r"Errno (2|5|116)\b"):
             file.read(10)
     volume.create_snapshot("data", "v1")
-    assert (then / "sub/f").read_bytes() == NEW
+    assert (snapshot / "sub/f").read_bytes() == NEW
 
 
 def test_a_mounted_snapshot_shows_the_live_inode_numbers(cluster: Cluster, here: Path, volume: keelfs.Volume) -> None:
     data = here / "data"
-    then = versions(data, volume)
+    snapshot = create_versions(data, volume)
     mounted = cluster.mount("then", url=f"{volume.url}/data@v1")
     try:
         live = (data / "sub/f").stat().st_ino
         assert (mounted / "sub/f").stat().st_ino == live
-        assert {(one.inode(), one.stat().st_ino) for one in os.scandir(mounted / "sub")} == {(live, live)}
+        assert {(entry.inode(), entry.stat().st_ino) for entry in os.scandir(mounted / "sub")} == {(live, live)}
         assert int(subprocess.check_output(["stat", "-c", "%i %W", mounted / "sub/f"]).split()[0]) == live
         assert mounted.stat().st_ino == data.stat().st_ino
         assert run("diff", "-r", data, mounted) == 1
         assert (mounted / "sub/link").read_bytes() == OLD
-        assert inode_at(str(mounted / "sub/f"), "")[1] == (then / "sub/f").stat().st_ino  # commands mean the old version
+        assert inode_at(str(mounted / "sub/f"), "")[1] == (snapshot / "sub/f").stat().st_ino  # commands use the old version
     finally:
         cluster.unmount("then")
 
@@ -113,7 +118,7 @@ def test_a_mounted_snapshot_outlives_its_directory_and_a_restart(tmp_path: Path,
     with Cluster(tmp_path) as cluster:
         data = cluster.start_mounted(*options) / "data"
         with keelfs.Volume(cluster.url) as volume:
-            read_with_programs(data, versions(data, volume), tmp_path)
+            read_with_programs(data, create_versions(data, volume), tmp_path)
             shutil.rmtree(data)
             mounted = cluster.mount("then", *options, url=f"{cluster.url}/data@v1")
             assert os.statvfs(mounted).f_flag & os.ST_RDONLY

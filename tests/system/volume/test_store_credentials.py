@@ -1,4 +1,4 @@
-"""What works with which credentials: keys that only read, keys that may make a bucket, and a server that has none."""
+"""Store credentials: read-only keys, keys that may create a bucket, and a server without keys."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 
-def test_a_read_only_mount_needs_keys_that_read_and_no_more(moto: int, home: Path) -> None:
+def test_a_read_only_mount_needs_only_read_access_to_the_store(moto: int, home: Path) -> None:
     with (
         Gate(moto).running() as gate,
         closing(Bucket(moto, gate.port)) as store,
@@ -42,16 +42,16 @@ def test_a_read_only_mount_needs_keys_that_read_and_no_more(moto: int, home: Pat
         assert gate.refused == []
 
 
-def test_format_makes_a_missing_bucket(moto: int, home: Path) -> None:
+def test_format_creates_a_missing_bucket(moto: int, home: Path) -> None:
     url = f"s3://new-{uuid.uuid4().hex[:12]}/deep?endpoint=http://127.0.0.1:{moto}"
     with Cluster(home, store=url, env=CREDENTIALS) as cluster:
         cluster.server.start()
-        made = cluster.keelfs("format", cluster.url, "--store", url)
-        assert "created s3://" in made.stderr
+        process = cluster.keelfs("format", cluster.url, "--store", url)
+        assert "created s3://" in process.stderr
         (cluster.mount("mnt") / "f").write_bytes(b"x" * 100_000)
 
 
-def test_up_with_a_store_of_ones_own(moto: int, home: Path) -> None:
+def test_up_uses_the_given_store_and_refuses_to_change_it(moto: int, home: Path) -> None:
     url = f"s3://up-{uuid.uuid4().hex[:12]}?endpoint=http://127.0.0.1:{moto}"
     env = os.environ | CREDENTIALS
     keelfs("up", "-d", home / "dir", home / "mnt", "--store", url, env=env)
@@ -63,36 +63,36 @@ def test_up_with_a_store_of_ones_own(moto: int, home: Path) -> None:
     assert "keelfs volume set" in refused.stderr
 
 
-def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_reports_a_server_without_store_credentials(moto: int, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")
 
     def health() -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
-        return found
+        report: dict[str, Any] = json.loads(keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
+        return report
 
     with closing(Bucket(moto)) as store, Cluster(home, store=store.url, env=store.env) as cluster:
         cluster.server.start()
-        said = cluster.keelfs("format", cluster.url, "--store", store.url).stderr
-        assert "this cluster has no backups" in said
-        assert "credentials" in said
+        stderr = cluster.keelfs("format", cluster.url, "--store", store.url).stderr
+        assert "this cluster has no backups" in stderr
+        assert "credentials" in stderr
         [problem] = health()["problems"]
         assert "no backup protects" in problem["text"]
         cluster.server.stop()
-        bare, cluster.server.env = cluster.server.env, {**cluster.server.env, **store.env}
+        env_without_keys, cluster.server.env = cluster.server.env, {**cluster.server.env, **store.env}
         cluster.server.start()
         cluster.keelfs("backup", "setup", cluster.address, "--store", store.url)
         cluster.keelfs("backup", "run", cluster.url)
         assert health()["health"] == "ok"
         assert health()["backups"][0]["earlier_age_s"] is not None
         cluster.server.stop()
-        cluster.server.env = bare
+        cluster.server.env = env_without_keys
         cluster.server.start()
         wait_for(lambda: health()["health"] == "degraded", "the missing credentials to be noticed")
         assert "credentials" in health()["problems"][0]["advice"]
 
 
-def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_spellings_of_a_bucket_url_are_the_same_location(moto: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with closing(Bucket(moto)) as bucket, closing(open_store(bucket.url)) as store:
@@ -104,7 +104,8 @@ def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("access", ["direct", "presigned"])
-def test_the_mount_helper_would_wait_for_a_store_that_is_down(home: Path, access: str) -> None:
+def test_mount_exits_as_unavailable_when_the_store_is_down(home: Path, access: str) -> None:
+    """The mount helper waits and retries on this exit code."""
     with ExitStack() as running:
         s3 = running.enter_context(StrictS3().running())
         with Cluster(home, store=place(s3), env=CREDENTIALS) as cluster:

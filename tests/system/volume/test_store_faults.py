@@ -45,16 +45,18 @@ def store(request: pytest.FixtureRequest, home: Path) -> Iterator[Store]:
         yield bucket
 
 
-def read_errno(path: Path, expected: bytes, at: int) -> int:
-    """0 when all of `expected` is there; what comes before an error must be right as well."""
+def read_errno(path: Path, expected: bytes, offset: int) -> int:
+    """Read at `offset`, and return 0 or the errno of a failed read. All bytes read must match `expected`, even
+    before an error.
+    """
     fd = os.open(path, os.O_RDONLY)
-    done = 0
+    bytes_read = 0
     try:
-        while done < len(expected):
-            piece = os.pread(fd, len(expected) - done, at + done)
+        while bytes_read < len(expected):
+            piece = os.pread(fd, len(expected) - bytes_read, offset + bytes_read)
             assert piece, "the end of the file"
-            assert piece == expected[done : done + len(piece)], "wrong bytes"
-            done += len(piece)
+            assert piece == expected[bytes_read : bytes_read + len(piece)], "wrong bytes"
+            bytes_read += len(piece)
     except OSError as error:
         return error.errno or -1
     finally:
@@ -79,34 +81,34 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 
 
 @pytest.mark.full
-def test_damaged_objects_are_errors_and_never_wrong_bytes(store: Store, home: Path) -> None:
+def test_damaged_objects_give_eio_and_never_wrong_bytes(store: Store, home: Path) -> None:
     data = noise(3 * BLOCK)
     with volume_on(store, home) as cluster:
-        hurt: dict[str, Path] = {}
-        for what, damage in DAMAGE.items():
+        damaged_paths: dict[str, Path] = {}
+        for kind, damage in DAMAGE.items():
             before = store.keys().keys()
-            path = hurt[what] = cluster.mountpoint / what
+            path = damaged_paths[kind] = cluster.mountpoint / kind
             path.write_bytes(data)
             middle = next(key for key in store.keys().keys() - before if f"_1_{BLOCK}" in key)
             store.put(middle, damage(store.get(middle)))
         before = store.keys().keys()
-        hurt["gone"] = cluster.mountpoint / "gone"
-        hurt["gone"].write_bytes(data)
+        damaged_paths["gone"] = cluster.mountpoint / "gone"
+        damaged_paths["gone"].write_bytes(data)
         store.delete(next(key for key in store.keys().keys() - before if f"_1_{BLOCK}" in key))
         cluster.unmount("mnt")
 
-        # A fresh cache directory: what the writer had cached was right, and would be believed.
+        # Use a fresh cache directory, because the writer's cache has intact blocks, which would hide the damage.
         cluster.mount("mnt", "--cache-dir", str(home / "fresh"))
-        for what, path in hurt.items():
-            # The whole block, small reads at both ends and where the flipped bit is, and over the edge of a good block.
-            for size, at in ((BLOCK, BLOCK), (100, BLOCK + 300_000), (BLOCK, BLOCK // 2 + 17)):
-                assert read_errno(path, data[at : at + size], at) == errno.EIO, (what, size, at)
-            assert read_errno(path, data[:BLOCK], 0) == read_errno(path, data[2 * BLOCK :], 2 * BLOCK) == 0, what
-            # Writing over all of the bad block makes the file whole again.
+        for kind, path in damaged_paths.items():
+            # Read the whole block, a small range at the flipped bit, and a range that starts in an intact block.
+            for size, offset in ((BLOCK, BLOCK), (100, BLOCK + 300_000), (BLOCK, BLOCK // 2 + 17)):
+                assert read_errno(path, data[offset : offset + size], offset) == errno.EIO, (kind, size, offset)
+            assert read_errno(path, data[:BLOCK], 0) == read_errno(path, data[2 * BLOCK :], 2 * BLOCK) == 0, kind
+            # Overwriting the whole damaged block repairs the file.
             with open(path, "r+b") as file:
                 file.seek(BLOCK)
                 file.write(data[BLOCK : 2 * BLOCK])
-            assert path.read_bytes() == data, what
+            assert path.read_bytes() == data, kind
 
 
 @pytest.mark.full
@@ -130,8 +132,8 @@ def test_a_damaged_block_in_the_disk_cache_is_healed_from_the_store(moto: int, h
 
 
 @pytest.mark.full
-def test_a_cache_of_another_volume_is_not_believed(moto: int, home: Path) -> None:
-    """The volume is destroyed and made anew on the same store: the keys come again, the bytes do not."""
+def test_cached_blocks_of_a_destroyed_volume_are_not_used_by_its_successor(moto: int, home: Path) -> None:
+    """The volume is destroyed and recreated on the same store, so object keys are reused for different bytes."""
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
         (cluster.mountpoint / "f").write_bytes(noise(2 * BLOCK, 1))
         cluster.unmount("mnt")
@@ -143,13 +145,13 @@ def test_a_cache_of_another_volume_is_not_believed(moto: int, home: Path) -> Non
         assert (cluster.mountpoint / "f").read_bytes() == noise(2 * BLOCK, 2)
 
 
-# --- a store that is away
+# --- an unreachable store
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seconds", [4, 27])  # below a reader's deadline
-def test_writers_and_readers_wait_for_a_store_that_is_away(home: Path, moto: int, seconds: float) -> None:
-    """The store goes away under writers and readers, and comes back."""
+def test_writers_and_readers_wait_during_a_store_outage(home: Path, moto: int, seconds: float) -> None:
+    """The store becomes unreachable while writers and readers need it, and then recovers."""
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
         top = cluster.mountpoint
         (top / "old").write_bytes(old := noise(3 * BLOCK, 1))
@@ -174,7 +176,7 @@ def test_writers_and_readers_wait_for_a_store_that_is_away(home: Path, moto: int
         threads.append(threading.Thread(target=read))
         for thread in threads:
             thread.start()
-        # What needs no store goes on: metadata, small files, what is in memory.
+        # Operations that need no store still work: metadata changes, inline files, and reads from memory.
         (top / "small").write_bytes(b"inline")
         os.rename(top / "small", top / "renamed")
         assert (top / "old").read_bytes() == old
@@ -192,7 +194,7 @@ def test_writers_and_readers_wait_for_a_store_that_is_away(home: Path, moto: int
 
 
 @pytest.mark.full
-def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_back(home: Path, moto: int) -> None:
+def test_io_fails_after_the_store_timeout_and_works_when_the_store_returns(home: Path, moto: int) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
         path, new, data = cluster.mountpoint / "f", cluster.mountpoint / "new", noise(2 * BLOCK)
         path.write_bytes(data)
@@ -210,8 +212,8 @@ def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_ba
 
 
 @pytest.mark.full
-def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path, moto: int) -> None:
-    """Data that nobody has fsynced either: the process that wrote it is gone, the file was never closed in order."""
+def test_umount_during_a_store_outage_waits_until_all_data_is_stored(home: Path, moto: int) -> None:
+    """This includes data that was never fsynced: the writer was killed before it closed the file."""
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
         proxy.off()
 
@@ -236,11 +238,11 @@ def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path,
         assert (cluster.mountpoint / "f").read_bytes() == noise(BLOCK + 5)
 
 
-# --- a store that refuses
+# --- an unusable store
 
 
 @pytest.mark.full
-def test_a_store_that_cannot_be_written_refuses_the_mount(home: Path) -> None:
+def test_format_or_mount_fails_if_the_store_is_not_writable(home: Path) -> None:
     (home / "a file").write_bytes(b"")
     (home / "f").mkdir()
     cases = {
@@ -249,36 +251,36 @@ def test_a_store_that_cannot_be_written_refuses_the_mount(home: Path) -> None:
     }
     with Cluster(home / "f", env=CREDENTIALS) as cluster:
         cluster.server.start()
-        for number, (url, (code, why)) in enumerate(cases.items()):
+        for number, (url, (code, reason)) in enumerate(cases.items()):
             (home / "mnt").mkdir(exist_ok=True)
-            done = cluster.keelfs("format", f"keel://{cluster.address}/v{number}", "--store", url, check=False)
-            if done.returncode == 0:
+            process = cluster.keelfs("format", f"keel://{cluster.address}/v{number}", "--store", url, check=False)
+            if process.returncode == 0:
                 cache = ("--cache-dir", home / "cache")
-                done = cluster.keelfs("mount", f"keel://{cluster.address}/v{number}", home / "mnt", *cache, check=False)
-            assert done.returncode == code, url
-            assert why in done.stderr.lower(), url
-            assert "Traceback" not in done.stderr
+                process = cluster.keelfs("mount", f"keel://{cluster.address}/v{number}", home / "mnt", *cache, check=False)
+            assert process.returncode == code, url
+            assert reason in process.stderr.lower(), url
+            assert "Traceback" not in process.stderr
             assert not os.path.ismount(home / "mnt")
 
 
 @pytest.mark.full
-def test_a_cache_directory_that_is_none_refuses_the_mount(home: Path, moto: int) -> None:
+def test_mount_fails_if_the_cache_path_is_not_a_directory(home: Path, moto: int) -> None:
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
         (home / "file").touch()
         (home / "second").mkdir()
-        done = cluster.keelfs("mount", cluster.url, home / "second", "--cache-dir", home / "file/below", check=False)
-        assert done.returncode == 1
-        assert "cannot use the cache directory" in done.stderr
-        assert "Traceback" not in done.stderr
+        process = cluster.keelfs("mount", cluster.url, home / "second", "--cache-dir", home / "file/below", check=False)
+        assert process.returncode == 1
+        assert "cannot use the cache directory" in process.stderr
+        assert "Traceback" not in process.stderr
 
 
-def test_a_store_that_is_not_there_refuses_the_mount(home: Path) -> None:
+def test_format_or_mount_fails_if_the_store_is_unreachable(home: Path) -> None:
     with Cluster(home, store="s3://bucket?endpoint=http://127.0.0.1:9", env=CREDENTIALS) as cluster:
         cluster.server.start()
-        done = cluster.keelfs("format", cluster.url, "--store", cluster.store, check=False)
-        if done.returncode == 0:
+        process = cluster.keelfs("format", cluster.url, "--store", cluster.store, check=False)
+        if process.returncode == 0:
             (home / "mnt").mkdir()
-            done = cluster.keelfs("mount", cluster.url, home / "mnt", "--cache-dir", home / "cache", check=False)
-        assert done.returncode == 1
-        assert "127.0.0.1:9" in done.stderr
-        assert "Traceback" not in done.stderr
+            process = cluster.keelfs("mount", cluster.url, home / "mnt", "--cache-dir", home / "cache", check=False)
+        assert process.returncode == 1
+        assert "127.0.0.1:9" in process.stderr
+        assert "Traceback" not in process.stderr

@@ -1,7 +1,7 @@
-"""Two mounts of one volume. The kernel may keep what it knows for a minute, so that what is seen at once was pushed.
+"""Two mounts of one volume. The kernel may cache for a minute, so a change that shows sooner proves an invalidation.
 
-What is promised: a file that is opened after another mount has closed it shows what was written (close-to-open, at once and
-always); names, attributes and the contents of files that stay open follow within milliseconds.
+A file that is opened after another mount has closed it always shows the written data immediately (close-to-open consistency).
+Names, attributes and the contents of files that stay open follow within milliseconds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
 
-#: Far below the kernel's minute, far above what a loaded machine needs.
+#: Far below the kernel's cache timeout of a minute, and far above what a loaded machine needs.
 SOON_S = 20.0
 
 
@@ -40,11 +40,11 @@ def pair(module_home: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def a(pair: Cluster, request: pytest.FixtureRequest) -> Path:
-    """A directory of the test's own on the first mount, known to both."""
-    made = pair.home / "a" / str(request.node.name)
-    made.mkdir()
-    wait_for((pair.home / "b" / made.name).exists, "the test's directory on the other mount")
-    return made
+    """A directory for this test on the first mount, already visible on both."""
+    directory = pair.home / "a" / str(request.node.name)
+    directory.mkdir()
+    wait_for((pair.home / "b" / directory.name).exists, "the test's directory on the other mount")
+    return directory
 
 
 @pytest.fixture
@@ -61,13 +61,13 @@ def is_gone(path: Path) -> bool:
     return not path.exists() and path.name not in os.listdir(path.parent)
 
 
-def read_more(file: io.FileIO, got: list[bytes]) -> bool:
-    """Read what has come; whether a line is complete."""
-    got.append(file.read(100) or b"")
-    return got[-1].endswith(b"\n")
+def read_more(file: io.FileIO, pieces: list[bytes]) -> bool:
+    """Append the newly available bytes to `pieces`, and return whether they complete a line."""
+    pieces.append(file.read(100) or b"")
+    return pieces[-1].endswith(b"\n")
 
 
-def test_close_to_open(a: Path, b: Path) -> None:
+def test_close_to_open_consistency_holds_in_both_directions(a: Path, b: Path) -> None:
     for turn in range(40):
         writer, reader = (a, b) if turn % 2 else (b, a)
         data = random.Random(turn).randbytes((10, 5000, 700_000)[turn % 3])
@@ -76,58 +76,58 @@ def test_close_to_open(a: Path, b: Path) -> None:
         assert (reader / f"f{turn // 10}").read_bytes() == data, turn
 
 
-def test_close_to_open_of_a_file_that_is_open_there_already(a: Path, b: Path) -> None:
-    """Neither what this mount has open nor the size that its kernel remembers may hide what was written."""
+def test_close_to_open_holds_for_a_file_the_reader_already_has_open(a: Path, b: Path) -> None:
+    """Neither the reader's open handle nor the size cached by its kernel may hide the new data."""
     (a / "f").write_bytes(b"first")
     wait_for((b / "f").exists, "the new name")
-    with open(b / "f", "rb") as held:
+    with open(b / "f", "rb") as open_file:
         for turn in range(300):
             data = b"%d" % turn * (1, 3000, 40, 9)[turn % 4]
             (a / "f").write_bytes(data)
             with open(b / "f", "rb") as file:
                 assert file.read() == data, turn
                 assert os.fstat(file.fileno()).st_size == len(data), turn
-        assert held.read(5)
+        assert open_file.read(5)
 
 
-def test_changes_are_seen(a: Path, b: Path) -> None:
+def test_create_chmod_and_unlink_are_visible_on_the_other_mount(a: Path, b: Path) -> None:
     for turn in range(20):
-        new, seen = a / f"new{turn}", b / f"new{turn}"
+        on_a, on_b = a / f"new{turn}", b / f"new{turn}"
         os.listdir(b)
-        assert not seen.exists()  # now the kernel knows that there is none
-        new.touch()
-        wait_for(seen.exists, "the new name", SOON_S)
-        new.chmod(0o600 + turn)
-        wait_for(partial(has_mode, seen, 0o600 + turn), "the new mode", SOON_S)
-        new.unlink()
-        wait_for(partial(is_gone, seen), "the name to go", SOON_S)
+        assert not on_b.exists()  # the kernel now caches a negative entry
+        on_a.touch()
+        wait_for(on_b.exists, "the new name", SOON_S)
+        on_a.chmod(0o600 + turn)
+        wait_for(partial(has_mode, on_b, 0o600 + turn), "the new mode", SOON_S)
+        on_a.unlink()
+        wait_for(partial(is_gone, on_b), "the name to go", SOON_S)
 
 
-def test_a_reader_that_stays_sees_what_is_appended(a: Path, b: Path) -> None:
+def test_an_open_reader_sees_appends_from_another_mount(a: Path, b: Path) -> None:
     (a / "log").write_bytes(b"")
     wait_for((b / "log").exists, "the new name")
     with open(b / "log", "rb", buffering=0) as reader:
         for turn in range(10):
             with open(a / "log", "ab") as writer:
                 writer.write(line := b"line %d\n" % turn)
-            got: list[bytes] = []
-            wait_for(partial(read_more, reader, got), f"line {turn}", SOON_S)
-            assert b"".join(got) == line
+            pieces: list[bytes] = []
+            wait_for(partial(read_more, reader, pieces), f"line {turn}", SOON_S)
+            assert b"".join(pieces) == line
 
 
 def test_rename_is_seen_and_an_open_file_keeps_its_contents(a: Path, b: Path) -> None:
     (a / "old").write_bytes(b"old contents")
     (a / "new").write_bytes(b"new contents")
     wait_for((b / "new").exists, "the new name")
-    with open(b / "old", "rb") as held:
+    with open(b / "old", "rb") as open_file:
         os.rename(a / "new", a / "old")
         wait_for(lambda: not (b / "new").exists(), "the rename", SOON_S)
         assert (b / "old").read_bytes() == b"new contents"
-        assert held.read() == b"old contents"
+        assert open_file.read() == b"old contents"
     assert os.listdir(b) == ["old"]
 
 
-def test_renaming_a_directory_under_a_working_directory(a: Path, b: Path) -> None:
+def test_an_open_directory_stays_usable_when_another_mount_renames_its_parent(a: Path, b: Path) -> None:
     (a / "dir/sub").mkdir(parents=True)
     (a / "dir/sub/f").write_bytes(b"here")
     wait_for((b / "dir/sub/f").exists, "the new names")
@@ -143,28 +143,28 @@ def test_renaming_a_directory_under_a_working_directory(a: Path, b: Path) -> Non
         os.close(fd)
 
 
-def test_a_file_unlinked_here_stays_readable_where_it_is_open(pair: Cluster, a: Path, b: Path) -> None:
+def test_an_open_file_stays_usable_when_another_mount_unlinks_it(pair: Cluster, a: Path, b: Path) -> None:
     before = pair.objects()
     data = random.Random(1).randbytes(1_500_000)
     (a / "f").write_bytes(data)
     wait_for((b / "f").exists, "the new name")
-    with open(b / "f", "r+b", buffering=0) as held:
+    with open(b / "f", "r+b", buffering=0) as open_file:
         (a / "f").unlink()
         wait_for(lambda: not (b / "f").exists(), "the unlink", SOON_S)
-        assert os.fstat(held.fileno()).st_nlink == 0
-        assert os.pread(held.fileno(), 1000, 1_400_000) == data[1_400_000:1_401_000]
-        assert os.pwrite(held.fileno(), b"still", 700_000) == 5
-        os.fsync(held.fileno())
-        with open(f"/proc/self/fd/{held.fileno()}", "rb") as again:
-            assert again.read() == data[:700_000] + b"still" + data[700_005:]
+        assert os.fstat(open_file.fileno()).st_nlink == 0
+        assert os.pread(open_file.fileno(), 1000, 1_400_000) == data[1_400_000:1_401_000]
+        assert os.pwrite(open_file.fileno(), b"still", 700_000) == 5
+        os.fsync(open_file.fileno())
+        with open(f"/proc/self/fd/{open_file.fileno()}", "rb") as reopened:
+            assert reopened.read() == data[:700_000] + b"still" + data[700_005:]
         # A file that an earlier test has removed stays for the rest of a lease if a mount had a cached open of it (L6).
         wait_for(lambda: pair.status()["orphans"] in (1, "1"), "this file to be the only orphan")
-        own = pair.objects() - before
-        assert own
-    wait_for(lambda: not pair.objects() & own, "the objects of the unlinked file to go")
+        file_objects = pair.objects() - before
+        assert file_objects
+    wait_for(lambda: not pair.objects() & file_objects, "the objects of the unlinked file to go")
 
 
-def test_appending_from_both_by_turns_loses_nothing(a: Path, b: Path) -> None:
+def test_alternating_appends_from_two_mounts_lose_nothing(a: Path, b: Path) -> None:
     (a / "log").write_bytes(b"")
     wait_for((b / "log").exists, "the new name")
     lines = [b"%d from %s\n" % (turn, name) for turn in range(30) for name in (b"a", b"b")]
@@ -174,8 +174,8 @@ def test_appending_from_both_by_turns_loses_nothing(a: Path, b: Path) -> None:
     assert (a / "log").read_bytes() == (b / "log").read_bytes() == b"".join(lines)
 
 
-def test_one_of_two_makes_a_name(a: Path, b: Path) -> None:
-    """O_EXCL, mkdir and link from both sides at once: one wins each time."""
+def test_exactly_one_mount_wins_a_race_to_create_a_name(a: Path, b: Path) -> None:
+    """The mounts race with O_EXCL, mkdir and link."""
     won: list[list[str]] = [[], []]
     (a / "source").touch()
     wait_for((b / "source").exists, "the new name")
@@ -204,20 +204,20 @@ def test_one_of_two_makes_a_name(a: Path, b: Path) -> None:
     wait_for(lambda: sorted(os.listdir(a)) == sorted(os.listdir(b)) == names, "both listings", SOON_S)
 
 
-def test_truncating_here_cuts_what_is_read_there(a: Path, b: Path) -> None:
+def test_truncate_is_visible_to_an_open_reader_on_another_mount(a: Path, b: Path) -> None:
     (a / "f").write_bytes(b"x" * 600_000)
     wait_for((b / "f").exists, "the new name")
-    with open(b / "f", "rb", buffering=0) as held:
-        assert len(held.read(700_000) or b"") == 600_000
+    with open(b / "f", "rb", buffering=0) as open_file:
+        assert len(open_file.read(700_000) or b"") == 600_000
         os.truncate(a / "f", 100_000)
-        wait_for(lambda: os.fstat(held.fileno()).st_size == 100_000, "the new size", SOON_S)
+        wait_for(lambda: os.fstat(open_file.fileno()).st_size == 100_000, "the new size", SOON_S)
         os.truncate(a / "f", 200_000)
-        wait_for(lambda: os.fstat(held.fileno()).st_size == 200_000, "the newer size", SOON_S)
-        assert os.pread(held.fileno(), 300_000, 0) == b"x" * 100_000 + bytes(100_000)
+        wait_for(lambda: os.fstat(open_file.fileno()).st_size == 200_000, "the newer size", SOON_S)
+        assert os.pread(open_file.fileno(), 300_000, 0) == b"x" * 100_000 + bytes(100_000)
 
 
-def test_a_directory_made_here_and_filled_there(a: Path, b: Path) -> None:
-    """Whoever makes a directory knows that it is empty, without asking, and must hear when it no longer is."""
+def test_a_directorys_creator_sees_files_added_by_another_mount(a: Path, b: Path) -> None:
+    """The creating mount caches the new directory as empty without asking the server, so it needs an invalidation."""
     (a / "dir").mkdir()
     wait_for((b / "dir").exists, "the new directory")
     assert os.listdir(a / "dir") == []
@@ -227,7 +227,7 @@ def test_a_directory_made_here_and_filled_there(a: Path, b: Path) -> None:
     assert os.listdir(a / "dir") == ["f"]
 
 
-def test_removing_a_directory_that_was_filled_there(a: Path, b: Path) -> None:
+def test_rmdir_fails_if_another_mount_has_added_a_file(a: Path, b: Path) -> None:
     (a / "dir").mkdir()
     wait_for((b / "dir").exists, "the new directory")
     (b / "dir/f").touch()
@@ -238,7 +238,7 @@ def test_removing_a_directory_that_was_filled_there(a: Path, b: Path) -> None:
     wait_for(lambda: not (b / "dir").exists(), "the directory to be gone", SOON_S)
 
 
-def test_hard_links_and_xattrs_and_ownership_are_seen(a: Path, b: Path) -> None:
+def test_hard_links_xattrs_and_ownership_are_visible_on_the_other_mount(a: Path, b: Path) -> None:
     (a / "f").write_bytes(b"x")
     wait_for((b / "f").exists, "the new name")
     assert os.listxattr(b / "f") == []
@@ -251,8 +251,8 @@ def test_hard_links_and_xattrs_and_ownership_are_seen(a: Path, b: Path) -> None:
     assert (b / "f").samefile(b / "g")
 
 
-def test_programs_follow_each_other(a: Path, b: Path) -> None:
-    """A pipeline of separate processes on alternating mounts, without a wait: each opens what the last one has closed."""
+def test_processes_on_alternating_mounts_see_each_others_writes(a: Path, b: Path) -> None:
+    """Each process opens the file that the previous one has just closed, with no wait in between."""
     (a / "counter").write_text("0")
     wait_for((b / "counter").exists, "the new name")
     step = 'n=$(cat "$0"); echo $((n + 1)) > "$0"'
@@ -263,18 +263,16 @@ def test_programs_follow_each_other(a: Path, b: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [100, 20_000])
-def test_a_read_that_loses_its_connection_ends_where_another_mount_has_cut_the_file(
-    pair: Cluster, a: Path, b: Path, size: int
-) -> None:
+def test_a_read_across_a_reconnect_sees_another_mounts_truncate(pair: Cluster, a: Path, b: Path, size: int) -> None:
     (a / "f").write_bytes(b"x" * size)
-    with open(b / "f", "rb", buffering=0) as held, ThreadPoolExecutor(1) as thread:
-        assert len(held.read()) == size
+    with open(b / "f", "rb", buffering=0) as open_file, ThreadPoolExecutor(1) as thread:
+        assert len(open_file.read()) == size
         os.truncate(a / "f", 7)
         pair.freeze("n1")
         try:
-            lost = pair.log("b").count("is lost")
-            reading = thread.submit(os.pread, held.fileno(), size, 0)
-            wait_for(lambda: pair.log("b").count("is lost") > lost, "the mount to give up its connection")
+            disconnects = pair.log("b").count("is lost")
+            reading = thread.submit(os.pread, open_file.fileno(), size, 0)
+            wait_for(lambda: pair.log("b").count("is lost") > disconnects, "the mount to give up its connection")
         finally:
             pair.thaw("n1")
         assert reading.result() == b"x" * 7

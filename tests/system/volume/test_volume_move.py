@@ -1,4 +1,4 @@
-"""A volume goes to another store while programs use it, and the old store can go."""
+"""A volume moves to another store while programs use it, after which the old store can be removed."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
     stop = threading.Event()
 
     def write(top: Path) -> None:
-        chance = random.Random(5)
+        rng = random.Random(5)
         while not stop.is_set():
-            name, data = f"w{len(written)}", chance.randbytes(200_000)
+            name, data = f"w{len(written)}", rng.randbytes(200_000)
             (top / name).write_bytes(data)
             written[name] = data
             let_pass(0.02, "the faster it writes, the more there is to move")
@@ -36,26 +36,26 @@ def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
         writing = threading.Thread(target=write, args=(cluster.mountpoint,))
         writing.start()
         try:
-            done = keelfs("volume", "set", cluster.url, "--store", f"file://{home}/new/objects")
+            process = keelfs("volume", "set", cluster.url, "--store", f"file://{home}/new/objects")
         finally:
             stop.set()
             writing.join()
-        assert "keeps its objects" in done.stderr
-        assert "backups still go to" in done.stderr
+        assert "keeps its objects" in process.stderr
+        assert "backups still go to" in process.stderr
         keelfs("backup", "setup", cluster.address, "--store", f"file://{home}/new/objects")
         os.unlink(other / "gone")
         (cluster.home / "objects").rename(cluster.home / "put away")
         cluster.unmount("other")
         shutil.rmtree(home / "other.cache", ignore_errors=True)
-        again = cluster.mount("other")
-        assert (again / "first").read_bytes() == b"x" * 5_000_000
-        assert {name: (again / name).read_bytes() for name in written} == written
+        remounted = cluster.mount("other")
+        assert (remounted / "first").read_bytes() == b"x" * 5_000_000
+        assert {name: (remounted / name).read_bytes() for name in written} == written
         keelfs("fsck", "--deep", cluster.url)
         keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
-        assert (again / "first").read_bytes() == b"x" * 5_000_000
+        assert (remounted / "first").read_bytes() == b"x" * 5_000_000
 
 
-def test_another_spelling_of_the_store_copies_nothing(home: Path) -> None:
+def test_changing_only_the_spelling_of_the_store_url_copies_nothing(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 100_000)
@@ -70,7 +70,7 @@ def test_another_spelling_of_the_store_copies_nothing(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_volume_takes_along_what_it_shares_with_another_one(home: Path) -> None:
+def test_a_store_move_copies_the_objects_shared_with_another_volume(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 300_000)

@@ -1,4 +1,4 @@
-"""What a volume does, end to end, on every kind of object store: the same tests on file://, moto's S3 and a radosgw."""
+"""End-to-end file I/O on every kind of object store: file://, moto's S3 and a radosgw."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def store(request: pytest.FixtureRequest, scratch: Path) -> Iterator[Store]:
 
 @pytest.fixture(scope="module")
 def volume(store: Store, scratch: Path) -> Iterator[Cluster]:
-    """A volume of small blocks on it, mounted twice: as 'mnt' and as 'other'."""
+    """A volume with small blocks on the store, mounted as 'mnt' and as 'other'."""
     with Cluster(Path(tempfile.mkdtemp(dir=scratch)), store=store.url, env=store.env) as cluster:
         cluster.start("--block-size", "1MiB")
         cluster.mount("mnt")
@@ -51,10 +51,10 @@ def volume(store: Store, scratch: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def folder(volume: Cluster, request: pytest.FixtureRequest) -> Path:
-    """A directory of the test's own on the first mount."""
-    made = volume.mountpoint / "".join(c if c.isalnum() else "-" for c in request.node.name)
-    made.mkdir()
-    return made
+    """A directory for this test on the first mount."""
+    directory = volume.mountpoint / "".join(c if c.isalnum() else "-" for c in request.node.name)
+    directory.mkdir()
+    return directory
 
 
 def noise(size: int, seed: int = 0) -> bytes:
@@ -62,18 +62,18 @@ def noise(size: int, seed: int = 0) -> bytes:
 
 
 def on_other(volume: Cluster, path: Path) -> Path:
-    """The same file on the second mount, which hears of new names within milliseconds."""
+    """Return the file's path on the second mount, once it is visible there."""
     other = volume.home / "other" / path.relative_to(volume.mountpoint)
     wait_for(other.exists, f"{other} to be seen")
     return other
 
 
 def reread(volume: Cluster, path: Path) -> bytes:
-    """The bytes as the other mount finds them, which has cached nothing of a file that it never saw."""
+    """Read the file through the second mount, which does not share the writer's caches."""
     return on_other(volume, path).read_bytes()
 
 
-def test_a_file_of_many_blocks(volume: Cluster, folder: Path) -> None:
+def test_a_file_of_many_blocks_reads_back(volume: Cluster, folder: Path) -> None:
     path, data = folder / "big", noise(9 * BLOCK + 12_345)
     with open(path, "wb") as file:
         file.write(data)
@@ -84,20 +84,20 @@ def test_a_file_of_many_blocks(volume: Cluster, folder: Path) -> None:
     assert path.stat().st_blocks * 512 >= len(data)
 
 
-def test_overwriting_in_the_middle(volume: Cluster, folder: Path) -> None:
+def test_overwrites_within_and_across_blocks_read_back(volume: Cluster, folder: Path) -> None:
     path, data = folder / "f", bytearray(noise(4 * BLOCK))
     path.write_bytes(data)
-    for at, size in ((0, 10), (BLOCK - 5, 10), (2 * BLOCK, BLOCK), (3 * BLOCK + 7, 100_000), (BLOCK - 6, 3 * BLOCK)):
-        piece = noise(size, at)
+    for offset, size in ((0, 10), (BLOCK - 5, 10), (2 * BLOCK, BLOCK), (3 * BLOCK + 7, 100_000), (BLOCK - 6, 3 * BLOCK)):
+        piece = noise(size, offset)
         with open(path, "r+b") as file:
-            file.seek(at)
+            file.seek(offset)
             file.write(piece)
-        data[at : at + size] = piece
+        data[offset : offset + size] = piece
     assert path.read_bytes() == bytes(data)
     assert reread(volume, path) == bytes(data)
 
 
-def test_appending(volume: Cluster, folder: Path) -> None:
+def test_repeated_appends_read_back(volume: Cluster, folder: Path) -> None:
     path, data = folder / "log", b""
     for number in range(30):
         piece = noise(1 + number * 4001, number)
@@ -107,23 +107,23 @@ def test_appending(volume: Cluster, folder: Path) -> None:
     assert reread(volume, path) == data
 
 
-def test_holes(volume: Cluster, folder: Path) -> None:
+def test_holes_read_as_zeros_and_use_no_space(volume: Cluster, folder: Path) -> None:
     path = folder / "sparse"
     with open(path, "wb") as file:
-        for at in (3 * BLOCK, 200 * BLOCK, 70 * BLOCK + 9):
-            file.seek(at)
-            file.write(noise(5000, at))
+        for offset in (3 * BLOCK, 200 * BLOCK, 70 * BLOCK + 9):
+            file.seek(offset)
+            file.write(noise(5000, offset))
         file.truncate(300 * BLOCK)
     with open(on_other(volume, path), "rb") as file:
         assert os.fstat(file.fileno()).st_size == 300 * BLOCK
         assert os.fstat(file.fileno()).st_blocks * 512 < BLOCK
-        for at in (3 * BLOCK, 70 * BLOCK + 9, 200 * BLOCK):
-            assert os.pread(file.fileno(), 6000, at) == noise(5000, at) + bytes(1000)
+        for offset in (3 * BLOCK, 70 * BLOCK + 9, 200 * BLOCK):
+            assert os.pread(file.fileno(), 6000, offset) == noise(5000, offset) + bytes(1000)
         assert os.pread(file.fileno(), BLOCK, 100 * BLOCK) == bytes(BLOCK)
         assert os.lseek(file.fileno(), 100 * BLOCK, os.SEEK_DATA) // 4096 == 200 * BLOCK // 4096
 
 
-def test_truncating_and_growing_again(volume: Cluster, folder: Path) -> None:
+def test_a_file_extended_after_a_truncate_reads_zeros_in_the_gap(volume: Cluster, folder: Path) -> None:
     path, data = folder / "f", noise(3 * BLOCK)
     path.write_bytes(data)
     os.truncate(path, BLOCK + 100)
@@ -134,14 +134,14 @@ def test_truncating_and_growing_again(volume: Cluster, folder: Path) -> None:
     assert reread(volume, path) == b"short"
 
 
-def test_many_small_files(volume: Cluster, folder: Path) -> None:
+def test_many_small_files_read_back(volume: Cluster, folder: Path) -> None:
     contents = {f"{number:03}": noise(number * 97, number) for number in range(150)}
     for name, data in contents.items():
         (folder / name).write_bytes(data)
     assert {path.name: path.read_bytes() for path in on_other(volume, folder).iterdir()} == contents
 
 
-def test_rename_over_a_file_that_is_open(volume: Cluster, folder: Path) -> None:
+def test_an_open_file_keeps_its_data_when_a_rename_replaces_it(volume: Cluster, folder: Path) -> None:
     old, new = noise(2 * BLOCK, 1), noise(2 * BLOCK, 2)
     (folder / "a").write_bytes(old)
     (folder / "b").write_bytes(new)
@@ -152,21 +152,21 @@ def test_rename_over_a_file_that_is_open(volume: Cluster, folder: Path) -> None:
     assert os.listdir(folder) == ["a"]
 
 
-def test_deleted_files_lose_their_objects(volume: Cluster, store: Store, folder: Path) -> None:
+def test_the_objects_of_deleted_files_are_removed(volume: Cluster, store: Store, folder: Path) -> None:
     before = store.keys()
-    (folder / "kept").write_bytes(kept := noise(3 * BLOCK, 7))
-    mine = store.keys().keys() - before.keys()
-    assert len(mine) == 3
+    (folder / "kept").write_bytes(kept_data := noise(3 * BLOCK, 7))
+    kept_keys = store.keys().keys() - before.keys()
+    assert len(kept_keys) == 3
     (folder / "gone").write_bytes(noise(5 * BLOCK, 8))
     (folder / "replaced").write_bytes(noise(2 * BLOCK, 9))
     os.truncate(folder / "replaced", 0)
     os.unlink(folder / "gone")
-    # Other tests' files may be going at the same time, so this looks at what is new.
-    wait_for(lambda: store.keys().keys() - before.keys() == mine, "the objects of deleted files to go")
-    assert reread(volume, folder / "kept") == kept
+    # Objects of other tests may be deleted at the same time, so compare only the new keys.
+    wait_for(lambda: store.keys().keys() - before.keys() == kept_keys, "the objects of deleted files to go")
+    assert reread(volume, folder / "kept") == kept_data
 
 
-def test_close_to_open_between_two_mounts(volume: Cluster, folder: Path) -> None:
+def test_close_to_open_consistency_holds_between_two_mounts(volume: Cluster, folder: Path) -> None:
     here, there = folder / "f", on_other(volume, folder) / "f"
     there.touch()
     wait_for(here.exists, "the new file to be seen")
@@ -180,18 +180,18 @@ def test_close_to_open_between_two_mounts(volume: Cluster, folder: Path) -> None
         assert writer.read_bytes() == data + b"and more"
 
 
-def test_memory_maps(volume: Cluster, folder: Path) -> None:
+def test_writes_through_mmap_read_back(volume: Cluster, folder: Path) -> None:
     path, data = folder / "mapped", bytearray(noise(2 * BLOCK + 77))
     path.write_bytes(data)
     with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         assert mapped[BLOCK : BLOCK + 1000] == data[BLOCK : BLOCK + 1000]
-        for at in (0, 4095, BLOCK - 3, 2 * BLOCK + 70):
-            mapped[at : at + 7] = data[at : at + 7] = b"changed"
+        for offset in (0, 4095, BLOCK - 3, 2 * BLOCK + 70):
+            mapped[offset : offset + 7] = data[offset : offset + 7] = b"changed"
         mapped.flush()
     assert reread(volume, path) == bytes(data)
 
 
-def test_direct_io(volume: Cluster, folder: Path) -> None:
+def test_direct_io_writes_read_back(volume: Cluster, folder: Path) -> None:
     path, data = folder / "direct", noise(BLOCK + 8192)
     buffer = mmap.mmap(-1, len(data))  # aligned to a page
     buffer.write(data)
@@ -208,8 +208,8 @@ def test_direct_io(volume: Cluster, folder: Path) -> None:
     assert reread(volume, path) == data
 
 
-def test_everything_is_there_after_a_remount_with_a_cold_cache(volume: Cluster) -> None:
-    """With whatever other tests have left."""
+def test_all_files_survive_a_remount_with_a_cold_cache(volume: Cluster) -> None:
+    """The check includes the files that other tests have left."""
     for size in (0, 100, BLOCK, 3 * BLOCK + 5):
         (volume.mountpoint / f"{size} bytes").write_bytes(noise(size))
     before = digests(volume.mountpoint)
@@ -224,10 +224,10 @@ def test_everything_is_there_after_a_remount_with_a_cold_cache(volume: Cluster) 
 
 
 def digests(top: Path) -> dict[str, str]:
-    found = {}
+    by_path = {}
     for base, _, names in os.walk(top):
         for name in names:
             path = Path(base, name)
             with open(path, "rb") as file:
-                found[str(path.relative_to(top))] = hashlib.file_digest(file, "blake2b").hexdigest()
-    return found
+                by_path[str(path.relative_to(top))] = hashlib.file_digest(file, "blake2b").hexdigest()
+    return by_path

@@ -38,8 +38,8 @@ def contents(name: str) -> bytes:
 
 @pytest.fixture(scope="module")
 def bucket(moto: int) -> Iterator[Bucket]:
-    with closing(Bucket(moto)) as made:
-        yield made
+    with closing(Bucket(moto)) as bucket:
+        yield bucket
 
 
 @pytest.fixture(scope="module")
@@ -65,18 +65,18 @@ def r(site: Cluster) -> Path:
 
 
 def warmup(*words: object, code: int = 0, said: str = "") -> dict[str, Any]:
-    done = keelfs("warmup", *words, "--json", check=False, said=said)
-    assert done.returncode == code, done.stdout + done.stderr
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+    process = keelfs("warmup", *words, "--json", check=False, said=said)
+    assert process.returncode == code, process.stdout + process.stderr
+    report: dict[str, Any] = json.loads(process.stdout)
+    return report
 
 
 def test_a_warm_up_fetches_only_what_is_missing(r: Path) -> None:
     assert warmup(r / "models", "--check", code=3)["cached_bytes"] == 0
     assert warmup("--files-from", "-", said=f"{r}/models/deep/small\n")["fetched_bytes"] == 100_000
-    found = warmup(r / "models")
-    assert found.pop("seconds") > 0
-    assert found == {
+    report = warmup(r / "models")
+    assert report.pop("seconds") > 0
+    assert report == {
         "files": 3,
         "bytes": MODELS,
         "cached_bytes": MODELS,
@@ -94,56 +94,56 @@ def test_a_warm_up_fetches_only_what_is_missing(r: Path) -> None:
     assert warmup(r / "models", "--check", code=3)["cached_bytes"] == 100_000
 
 
-def test_warm_files_need_no_store_and_lost_ones_are_named(site: Cluster, bucket: Bucket, r: Path) -> None:
+def test_warmed_files_need_no_store_and_failed_files_are_listed(site: Cluster, bucket: Bucket, r: Path) -> None:
     before = bucket.keys()
     for name in ("warm", "lost"):
         (site.mountpoint / name).write_bytes(name.encode() * 500_000)
     warmup(r / "warm")
     for key in bucket.keys().keys() - before.keys():
         bucket.delete(key)
-    found = warmup(r / "warm", r / "lost", r / "absent", "/etc/passwd", code=3)
-    assert {one["path"] for one in found["failures"]} == {str(r / "lost"), str(r / "absent"), "/etc/passwd"}
-    site.unmount("r")  # which empties its memory
+    report = warmup(r / "warm", r / "lost", r / "absent", "/etc/passwd", code=3)
+    assert {failure["path"] for failure in report["failures"]} == {str(r / "lost"), str(r / "absent"), "/etc/passwd"}
+    site.unmount("r")  # drops its memory cache
     assert (site.mount("r", "--cache-size", "12MiB") / "warm").read_bytes() == b"warm" * 500_000
     for name in ("warm", "lost"):
         (site.mountpoint / name).unlink()
 
 
-def test_pinned_files_stay_while_others_do_not_fit(r: Path) -> None:
+def test_pinned_files_are_not_evicted_by_another_warm_up(r: Path) -> None:
     assert warmup(r / "pinned", "--pin")["pinned_bytes"] == 6 * MIB
-    done = keelfs("warmup", r / "other", check=False)
-    assert done.returncode == 3
-    assert "cannot hold all" in done.stderr
+    process = keelfs("warmup", r / "other", check=False)
+    assert process.returncode == 3
+    assert "cannot hold all" in process.stderr
     assert warmup(r / "pinned", "--check")["cached_bytes"] == 6 * MIB
     assert "90%" in warmup(r / "other", "--pin", code=3)["stopped"]
 
 
-def test_a_huge_sparse_file_costs_only_its_data(site: Cluster, r: Path) -> None:
+def test_warming_a_huge_sparse_file_fetches_only_its_data(site: Cluster, r: Path) -> None:
     with (site.mountpoint / "sparse").open("wb") as file:
         file.seek(1 << 50)
         file.write(b"x" * 10_000)
     assert warmup(r / "sparse")["fetched_bytes"] == 10_000
 
 
-def test_a_reader_of_samples_gets_the_rest_of_the_directory(site: Cluster, r: Path) -> None:
+def test_reading_many_small_files_prefetches_the_rest_of_the_directory(site: Cluster, r: Path) -> None:
     (site.mountpoint / "samples").mkdir()
     for number in range(MISSES_MIN + 8):
         with (site.mountpoint / f"samples/{number}").open("wb", buffering=0) as file:
             file.write(bytes(5000))
-            os.fsync(file.fileno())  # an object for each
+            os.fsync(file.fileno())  # one object per file
     for number in range(MISSES_MIN):
         assert (r / f"samples/{number}").read_bytes() == bytes(5000)
     wait_for(lambda: not keelfs("warmup", "--check", r / "samples", check=False).returncode, "the prefetch", every_s=0.2)
 
 
-def test_mistakes_are_explained(site: Cluster, r: Path) -> None:
+def test_warmup_explains_usage_errors(site: Cluster, r: Path) -> None:
     for words, text in (
         ((site.mountpoint / "other",), "no disk cache"),
         ((r / "other", "--group"), "no cache group"),
         ((r, "--pin", "--evict"), "exclude each other"),
     ):
-        done = keelfs("warmup", *words, check=False)
-        assert (done.returncode, text in done.stderr) == (2, True), done.stderr
+        process = keelfs("warmup", *words, check=False)
+        assert (process.returncode, text in process.stderr) == (2, True), process.stderr
 
 
 def test_a_check_that_finds_no_files_fails(tmp_path: Path) -> None:
@@ -151,9 +151,9 @@ def test_a_check_that_finds_no_files_fails(tmp_path: Path) -> None:
     assert "no files" in warmup("--check", "--files-from", tmp_path / "list", code=3)["stopped"]
 
 
-def test_a_url_gets_advice_and_no_table() -> None:
-    done = keelfs("warmup", "keel://host/volume/model", check=False)
-    assert (done.returncode, done.stdout, "below a mountpoint" in done.stderr) == (3, "", True), done.stderr
+def test_warmup_of_a_url_prints_advice_and_no_table() -> None:
+    process = keelfs("warmup", "keel://host/volume/model", check=False)
+    assert (process.returncode, process.stdout, "below a mountpoint" in process.stderr) == (3, "", True), process.stderr
 
 
 def _errno_as_nobody(path: Path, action: CacheAction) -> int:
@@ -162,18 +162,20 @@ def _errno_as_nobody(path: Path, action: CacheAction) -> int:
     return subprocess.run(command, cwd=path.parent, user=NOBODY, group=NOBODY, extra_groups=[], check=False).returncode
 
 
-def test_other_users_warm_what_they_may_read_and_pin_nothing(site: Cluster, r: Path) -> None:
+def test_plain_users_can_warm_readable_files_but_cannot_pin_or_evict(site: Cluster, r: Path) -> None:
     (site.mountpoint / "pinned").chmod(0o600)
     (site.mountpoint / "other").chmod(0o644)
     assert _errno_as_nobody(r / "other", CacheAction.FETCH) == 0
     assert _errno_as_nobody(r / "pinned", CacheAction.FETCH) == errno.EACCES
     assert _errno_as_nobody(r / "other", CacheAction.PIN) == _errno_as_nobody(r / "other", CacheAction.EVICT) == errno.EPERM
     squashed = site.mount("squashed", "--squash", "all")
-    assert [one["why"] for one in warmup(squashed / "pinned", squashed / "other", code=3)["failures"]] == ["Permission denied"]
+    assert [failure["why"] for failure in warmup(squashed / "pinned", squashed / "other", code=3)["failures"]] == [
+        "Permission denied"
+    ]
     site.unmount("squashed")
 
 
-def test_other_users_cannot_pin_with_the_credentials_that_an_overlay_lends(site: Cluster, r: Path, home: Path) -> None:
+def test_plain_users_cannot_pin_through_an_overlay_mounted_by_root(site: Cluster, r: Path, home: Path) -> None:
     (site.mountpoint / "other").chmod(0o644)
     for name in ("empty", "merged"):
         (home / name).mkdir()
@@ -185,14 +187,14 @@ def test_other_users_cannot_pin_with_the_credentials_that_an_overlay_lends(site:
         subprocess.run(["umount", home / "merged"], check=True)
 
 
-def test_the_node_plugin_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_csi_node_plugin_warms_files_with_cache_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert SIZES["other"] > PIECE_BYTES
     monkeypatch.delattr(child, "_READ_BYTES")  # it must not fall back to reading
     assert child.warm(str(r), ["other"]) == SIZES["other"]
     warmup(r / "other", "--check")
 
 
-def test_a_group_keeps_each_block_once(site: Cluster) -> None:
+def test_a_cache_group_stores_each_block_once(site: Cluster) -> None:
     first = site.mount("first", "--cache-group", "g", "--group-timeout", "60s")
     site.mount("second", "--cache-group", "g", "--group-timeout", "60s", "--driver", "pyfuse3")
     wait_for(lambda: "members=2" in site.log("first"), "the second member")
@@ -207,12 +209,14 @@ def test_a_group_keeps_each_block_once(site: Cluster) -> None:
     warmup(first / "pinned", "--check")
 
 
-def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files() -> None:
+def test_parts_split_a_large_file_only_in_a_group_warm_up() -> None:
     large = warming.WarmupFile("large", 64 * PIECE_BYTES, False, (1, 100))
     files = [large, *(warming.WarmupFile(str(ino), 10, False, (1, ino)) for ino in range(20))]
 
-    def pieces(some: list[warming.WarmupFile]) -> list[tuple[str, int]]:
-        return [(one.path, at) for one in some for at in range(0, one.size, PIECE_BYTES) if one.has_piece(at)]
+    def pieces(part_files: list[warming.WarmupFile]) -> list[tuple[str, int]]:
+        return [
+            (file.path, offset) for file in part_files for offset in range(0, file.size, PIECE_BYTES) if file.has_piece(offset)
+        ]
 
     for by_piece, sharers in ((True, 3), (False, 1)):
         parts = [pieces(warming.divided(files, Part(index, 3), by_piece=by_piece)) for index in range(3)]
@@ -220,7 +224,7 @@ def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files
         assert sum("large" in dict(part) for part in parts) == sharers
 
 
-def test_parts_on_different_mounts_and_paths_fill_their_group_with_imported_files(site: Cluster, moto: int) -> None:
+def test_parts_on_different_mounts_together_warm_all_imported_files(site: Cluster, moto: int) -> None:
     with closing(Lake(moto)) as lake:
         sizes = {"large": 17 * MIB} | {f"packed/{number}": 10_000 + number for number in range(9)}
         for name, size in sizes.items():
@@ -229,6 +233,10 @@ def test_parts_on_different_mounts_and_paths_fill_their_group_with_imported_file
     tops = [site.mount(name, "--cache-group", "parts", "--group-timeout", "60s") / "imported" for name in ("p0", "p1")]
     wait_for(lambda: all("members=2" in site.log(name) for name in ("p0", "p1")), "both members")
     paths = [[tops[0]], [tops[1] / "packed", tops[1] / "large"], [tops[1]]]
-    found = [warmup(*paths[index], "--group", "--part", f"{index}/3") for index in range(3)]
-    assert sum(one["bytes"] for one in found) == warmup(tops[0], "--group", "--check")["cached_bytes"] == sum(sizes.values())
+    reports = [warmup(*paths[index], "--group", "--part", f"{index}/3") for index in range(3)]
+    assert (
+        sum(report["bytes"] for report in reports)
+        == warmup(tops[0], "--group", "--check")["cached_bytes"]
+        == sum(sizes.values())
+    )
     assert sorted(warmup(tops[0] / "large", "--part", f"{index}/2")["cached_bytes"] for index in range(2)) == [0, 17 * MIB]

@@ -1,12 +1,12 @@
 """One random test of the whole system: programs, administrators and faults at the same time, compared with a model.
 
-| module | what it has |
+| module | contents |
 |---|---|
 | `verbs/` | everything that can happen, one function each. **A new feature adds its verbs here** |
 | `plan.py` | the table of verbs; which ones a seed draws, and which of them run at the same time |
 | `step.py` | what a verb works with: random choices, calls on a mount and in the model, commands |
 | `world.py` | the cluster, its mirror and its mounts |
-| `model.py`, `tree.py` | what they must show; how trees are read and compared |
+| `model.py`, `tree.py` | the expected state of the mounts; how trees are read and compared |
 | `listed_backups.py` | checks after each step that every listed backup is complete |
 | `submounts.py` | the file systems that are mounted on directories of the volumes |
 | `run.py`, `defects.py` | runs a plan; the planted defects that a run must find |

@@ -20,7 +20,7 @@ _SKIPPED, _WRONG = range(2)
 
 
 class ServerClocks:
-    """`env` makes a server follow them, and the servers of its further Raft groups."""
+    """Sets the clocks of the servers that are started with `env`, including those of their other Raft groups."""
 
     def __init__(self, path: Path) -> None:
         path.write_bytes(bytes(16))

@@ -1,6 +1,7 @@
-"""The model of the permissions of a clone that leaves a closed directory.
+"""Models the permissions of a clone that is copied out of a restricted directory.
 
-It finds the directories above both places itself. tests/unit/core/test_core_protection.py checks the rule that it applies.
+The model finds the ancestors of the source and the target itself, but applies the product's rule to them.
+tests/unit/core/test_core_protection.py checks that rule.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.system.whole.tree import Tree
 
 
 def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
-    """Require the permissions that root's clone of `source` in `tree` must have, and give them to the model's copy."""
+    """Check the permissions of root's clone of `source` in `tree`, and apply them to the model's copy at `target`."""
     model, real = step.model.top / target, _permissions(step.top / target)
     if model.is_symlink():
         return
@@ -34,7 +35,7 @@ def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
 
 
 def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> None:
-    """Require, without the production code's rule, that a copy gains no permission and that its owner loses none."""
+    """Check, independently of the product's rule, that a copy gains no permission and that its owner loses none."""
     may_lose = 0o077 if copy.uid == source.uid else 0o077 | stat.S_ISUID | stat.S_ISGID
     assert (copy.mode | may_lose, copy.mode & source.mode) == (source.mode | may_lose, copy.mode), target
     assert bool(copy.access) == bool(source.access), target
@@ -44,19 +45,24 @@ def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> N
 
 
 def _barriers(tree: Tree, source: str, entered: list[Permissions]) -> Iterator[list[Permissions]]:
-    """The barriers that a clone may leave. The model knows neither which name of a file counts, nor whether two directories
-    with equal permissions are the same one."""
+    """Yield each possible list of barriers: the directories that protect the source but not the copy.
+
+    There can be several, because the model knows neither which hard link of a file counts, nor whether two directories with
+    equal permissions are the same directory.
+    """
     for name, entry in tree.items():
         if name == source or (entry.links > 1 and entry.first_name == tree[source].first_name):
             directories = [tree[str(directory)] for directory in Place(name).parents]
-            left = [Permissions(*above.owner, above.mode, above.xattrs.get(ACCESS, b"")) for above in directories]
+            left = [Permissions(*ancestor.owner, ancestor.mode, ancestor.xattrs.get(ACCESS, b"")) for ancestor in directories]
             equal = set(left) & set(entered)
             for count in range(len(equal) + 1):
                 for same in itertools.combinations(equal, count):
-                    only_left, only_entered = ([above for above in way if above not in same] for way in (left, entered))
+                    only_left, only_entered = (
+                        [ancestor for ancestor in ancestors if ancestor not in same] for ancestors in (left, entered)
+                    )
                     yield barriers_left(only_left, only_entered, ROOT)
 
 
 def _permissions(path: Path) -> Permissions:
-    about, has_acl = path.lstat(), ACCESS in os.listxattr(path, follow_symlinks=False)
-    return Permissions(about.st_uid, about.st_gid, about.st_mode, os.getxattr(path, ACCESS) if has_acl else b"")
+    info, has_acl = path.lstat(), ACCESS in os.listxattr(path, follow_symlinks=False)
+    return Permissions(info.st_uid, info.st_gid, info.st_mode, os.getxattr(path, ACCESS) if has_acl else b"")

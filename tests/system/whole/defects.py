@@ -1,7 +1,7 @@
-"""Defects that a run must find, planted as the `patch` of a Process (tests/kit/real/cluster.py). Those of jepsen can be planted
-too.
+"""Defects that a run must find, planted as the `patch` of a Process (tests/kit/real/cluster.py).
 
-They reach only the programs that the test starts itself: the servers of the first Raft group, and the mounts without takeover.
+Jepsen's defects can be planted too. A defect affects only the programs that the test starts itself: the servers of the first
+Raft group, and the mounts without takeover.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def frees_what_snapshots_keep() -> None:
 
 
 def moves_lose_times() -> None:
-    """A move to another Raft group sets each file's modification time to that of its last change. fsck cannot notice that."""
+    """A move to another Raft group sets each file's mtime to its ctime, which fsck cannot detect."""
     from keelfs.core import codec, keys
     from keelfs.core.cluster import move_keys
 
@@ -42,7 +42,7 @@ def moves_lose_times() -> None:
 
 
 def misses_writes() -> None:
-    """A mount ignores the invalidations that other mounts' writes cause, and follows all others."""
+    """A mount ignores the invalidations that other mounts' writes cause, and applies all others."""
     from keelfs.client.files.metadata_cache import MetadataCache
 
     original = MetadataCache._changed
@@ -65,7 +65,7 @@ def ignores_clock_jumps() -> None:
 
 
 def ignores_reads() -> None:
-    """Rules with `unused=` take a file's last change for its last use."""
+    """Rules with `unused=` ignore reads, and treat a file's last change as its last use."""
     from keelfs.core.lifecycle.uses import UseMap
 
     defects.patch(UseMap, read_ns=lambda uses, ino: 0)
@@ -89,11 +89,14 @@ OWN: Final = {
     "ignores-reads": (SERVER, ignores_reads),
     "keeps-one-more": (SERVER, keeps_one_more),
 }
-DEFECTS: Final = OWN | {name: (one.where, one.patch) for name, one in defects.DEFECTS.items()}
+DEFECTS: Final = OWN | {name: (defect.where, defect.patch) for name, defect in defects.DEFECTS.items()}
 
 
 def plant(name: str, cluster: Cluster, mirror: Cluster) -> None:
-    """Before they start. The mirror gets a server's defect too, or it would just refuse to follow."""
+    """Plant a defect before the servers and mounts start.
+
+    The mirror gets a server's defect too, because it would otherwise just refuse to follow its source.
+    """
     if DEFECTS[name][0] == MOUNT:
         cluster.mount_patch, cluster.env[_NAME] = __name__, name
     else:

@@ -1,4 +1,4 @@
-"""Which entries of the model a policy removes, as docs/concepts/policies.md says. It uses none of the product's code."""
+"""Computes which entries of the model a policy removes, from docs/concepts/policies.md and without the product's code."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from tests.system.whole.ages import Ages
 from tests.system.whole.model import Model, Place
 from tests.system.whole.tree import JUNCTION
 
-#: The names for keep=N. Each ends in a number, which rises in the order of their arrival.
+#: The pattern for rules with keep=N. Each name ends in a number that increases in order of arrival.
 CHECKPOINTS: Final = "ckpt-*"
-#: The verdicts on entries that expire. Each other verdict is a reason to stay.
+#: The verdicts for entries that expire. Any other verdict is a reason to keep the entry.
 OLD, UNUSED, SUPERSEDED = EXPIRING = ("unmodified", "unused", "keep")
 
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """Of an age rule, or of `keelfs find`. `before`: the era that a file must be older than. `unused`: reads count too."""
+    """The conditions of an age rule or of `keelfs find`.
+
+    A file must be older than the era `before`. If `unused` is set, reads count as well as changes.
+    """
 
     before: int
     unused: bool = False
@@ -41,20 +44,20 @@ class Conditions:
         ]
 
     def select(self, path: Path) -> bool:
-        """Whether a file meets all but the age."""
-        found = path.lstat()
+        """Return whether a file meets all conditions other than the age."""
+        info = path.lstat()
         return (
             any(map(path.match, self.names or ["*"]))
-            and (self.larger is None or found.st_size > self.larger)
-            and (self.smaller is None or found.st_size < self.smaller)
-            and self.user in (None, found.st_uid)
-            and self.group in (None, found.st_gid)
+            and (self.larger is None or info.st_size > self.larger)
+            and (self.smaller is None or info.st_size < self.smaller)
+            and self.user in (None, info.st_uid)
+            and self.group in (None, info.st_gid)
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """An age rule, a rule that keeps so many CHECKPOINTS, or both."""
+    """An age rule, a rule that keeps the newest `keep` CHECKPOINTS, or both."""
 
     directory: Place
     aged: Conditions | None = None
@@ -74,8 +77,8 @@ def is_regular(path: Path) -> bool:
 
 
 def entries(model: Model, directory: Place) -> list[Place]:
-    """All below a directory in the same volume. A directory comes after its entries."""
-    return [one for one in reversed(model.below([directory])) if JUNCTION not in one.relative_to(directory).parts]
+    """List all entries below a directory that are in the same volume. A directory comes after its entries."""
+    return [place for place in reversed(model.below([directory])) if JUNCTION not in place.relative_to(directory).parts]
 
 
 def arrival(checkpoint: Path | Place) -> int:
@@ -83,45 +86,53 @@ def arrival(checkpoint: Path | Place) -> int:
 
 
 def saving_order(checkpoint: Path | Place) -> tuple[int, int]:
-    """When the verbs save a checkpoint again before a pass. Some come late, as those of a job that has rewound."""
+    """Return the sort key by which the verbs rewrite checkpoints before a pass. Some come late, as if a job had rewound."""
     return arrival(checkpoint) + 3 * (arrival(checkpoint) % 5 == 4), arrival(checkpoint)
 
 
 def eras_of(model: Model, file: Place) -> list[int]:
-    """The era of a file's last change, followed by those in which directories above it have moved."""
+    """Return the era of a file's last change, followed by the eras in which its ancestors moved."""
     ages = model.ages
-    moves = [ages.of(model.top / above).moved for above in file.parents]
+    moves = [ages.of(model.top / ancestor).moved for ancestor in file.parents]
     return [ages.era_at(ages.ctime_ns(model.top / file)), *(era for era in moves if era is not None)]
 
 
 def verdicts(model: Model, policies: Sequence[Policy]) -> dict[Place, str]:
-    """Judge all entries below these policies, which are given from the outside in. A directory comes after its entries."""
-    found: dict[Place, str] = {}
+    """Return a verdict for each entry below `policies`, which are listed outermost first. A directory comes after
+    its entries.
+    """
+    by_place: dict[Place, str] = {}
     for policy in policies:
-        found |= _verdicts(model, policy, {one.directory for one in policies})
-    return found
+        by_place |= _verdicts(model, policy, {other.directory for other in policies})
+    return by_place
 
 
 def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterator[tuple[Place, str]]:
-    held = {os.fstat(file.modelled).st_ino for file in model.open_files}
+    open_inodes = {os.fstat(file.modelled).st_ino for file in model.open_files}
     for place in entries(model, policy.directory):
-        way = [one for one in (*reversed(place.parents), place) if policy.directory in one.parents]
-        checkpoint = next((one for one in way if policy.keep and one.match(CHECKPOINTS)), None)
+        lineage = [ancestor for ancestor in (*reversed(place.parents), place) if policy.directory in ancestor.parents]
+        checkpoint = next((ancestor for ancestor in lineage if policy.keep and ancestor.match(CHECKPOINTS)), None)
         if checkpoint and not _is_superseded(model, checkpoint, policy.keep):
             verdict = "among the newest"
         elif checkpoint:
-            verdict = _obstacle_in(model, checkpoint, held) or SUPERSEDED
+            verdict = _obstacle_in(model, checkpoint, open_inodes) or SUPERSEDED
         elif policy.aged and not is_real_directory(model.top / place) and policy.aged.select(model.top / place):
             verdict = _by_age(model, place, policy.aged)
         else:
             verdict = "not selected"
-        if verdict in EXPIRING and any(one in with_policies or model.ages.of(model.top / one).policy for one in way):
+        if verdict in EXPIRING and any(
+            ancestor in with_policies or model.ages.of(model.top / ancestor).policy for ancestor in lineage
+        ):
             verdict = "a nearer policy"
-        yield place, "open" if verdict in EXPIRING and (model.top / place).lstat().st_ino in held else verdict
+        yield place, "open" if verdict in EXPIRING and (model.top / place).lstat().st_ino in open_inodes else verdict
 
 
 def _by_age(model: Model, file: Place, rule: Conditions) -> str:
-    """A file's true age decides. A wrong clock can only delay it: while a younger file could have the same time."""
+    """Return the verdict of an age rule on a file.
+
+    The file's true age decides. A wrong clock can only delay the expiry, for as long as a younger file could have the same
+    timestamp.
+    """
     ages, eras = model.ages, eras_of(model, file)
     errors = [era.wrong_ns for era in ages.eras]
     if eras[0] >= rule.before:
@@ -139,20 +150,24 @@ def unit_of(model: Model, checkpoint: Place) -> list[Place]:
     return [*(entries(model, checkpoint) if is_real_directory(model.top / checkpoint) else ()), checkpoint]
 
 
-def _obstacle_in(model: Model, checkpoint: Place, held: set[int]) -> str:
-    """Why a superseded checkpoint stays whole; empty if it does not."""
+def _obstacle_in(model: Model, checkpoint: Place, open_inodes: set[int]) -> str:
+    """Return the reason why a superseded checkpoint is kept, or an empty string if there is none."""
     for path in (model.top / place for place in unit_of(model, checkpoint)):
         if (model.top / checkpoint).lstat().st_uid not in (0, path.lstat().st_uid, path.parent.lstat().st_uid):
             return "a neighbour's files"
         if model.ages.of(path).policy:
             return "a nearer policy"
-        if path.lstat().st_ino in held:
+        if path.lstat().st_ino in open_inodes:
             return "open"
     return ""
 
 
 def _is_superseded(model: Model, place: Place, keep: int) -> bool:
-    """The verbs have saved all checkpoints again, so all orders agree. Their links name none."""
+    """Return whether at least `keep` newer checkpoints of the same series supersede the checkpoint at `place`.
+
+    This assumes that the verbs have rewritten all checkpoints, so that all ways to order them agree, and that no symlink points
+    to a checkpoint.
+    """
 
     def data_files(checkpoint: Path) -> list[Path]:
         paths = (model.top / part for part in unit_of(model, place.parent / checkpoint.name))
@@ -169,9 +184,9 @@ def _is_superseded(model: Model, place: Place, keep: int) -> bool:
 
 
 def remove(model: Model, place: Place) -> None:
-    """Let an entry of the model expire. Its directory keeps its mtime, and its other names their ctime."""
+    """Remove an expired entry from the model. Its directory keeps its mtime, and its other hard links keep their ctime."""
     path = model.top / place
-    above = path.parent.stat()
+    parent_stat = path.parent.stat()
     if is_real_directory(path):
         path.rmdir()
     else:
@@ -179,4 +194,4 @@ def remove(model: Model, place: Place) -> None:
         path.unlink()
         notes.former_ctimes = {os.fstat(fd).st_ctime_ns: ctime_ns}
         os.close(fd)
-    os.utime(path.parent, ns=(above.st_atime_ns, above.st_mtime_ns))
+    os.utime(path.parent, ns=(parent_stat.st_atime_ns, parent_stat.st_mtime_ns))

@@ -1,11 +1,11 @@
 """Checks that every backup that the store lists is complete, cheaply enough to do so after each step.
 
-It restores the metadata in this process, with the code of `keelfs backup restore`, and looks for the objects that the result
-needs. It does not read these; the verbs that restore do that. Each backup is replayed only once:
+It restores the metadata in this process, with the code of `keelfs backup restore`, and checks that the objects it refers to
+exist. It does not read the objects; the restoring verbs do that. Each backup is replayed only once:
 
-- an earlier backup when it is first listed. Afterwards its base, its log and its objects must still exist;
-- the latest state of each Raft group as its log grows, and from the start when it has a new base. Its objects are those of all
-  files and snapshots.
+- An earlier backup is replayed when it is first listed. Afterwards its base, its log and its objects must still exist.
+- The latest state of each Raft group is replayed as its log grows, and from the start when it has a new base. It needs the
+  objects of all files and snapshots.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class _Followed(NamedTuple):
 
 
 class ListedBackups:
-    """`store`: the directory with the backups and the data. `bucket`: the URL of a second store, or empty. Must be closed."""
+    """Checks the backups in the directory `store`, which also holds the data. It must be closed.
+
+    `bucket` is the URL of a second data store, or empty.
+    """
 
     def __init__(self, store: Path, bucket: str, scratch: Path, model: Model) -> None:
         self._store, self._scratch, self._model = store, scratch, model
@@ -67,47 +70,54 @@ class ListedBackups:
             self._stack.close()
 
     def check(self) -> None:
-        """Other steps may run meanwhile. So something is missing only if a backup still needs it afterwards."""
+        """Check that all backups of the model are listed, and that all listed backups are complete.
+
+        Other steps may run concurrently, so an object only counts as missing if a backup still needs it afterwards.
+        """
         with self._lock:
-            made = list(self._model.backups)
+            expected = list(self._model.backups)
             latest, earlier = self.archive.volumes()
-            names = {one.name for one in earlier}
-            gone = [one.name for one in made if one.name not in names and one in self._model.backups]
-            assert not gone, f"these backups are no longer listed: {gone}"
-            for group in sorted({one.group for one in latest}):
+            names = {backup.name for backup in earlier}
+            unlisted = [backup.name for backup in expected if backup.name not in names and backup in self._model.backups]
+            assert not unlisted, f"these backups are no longer listed: {unlisted}"
+            for group in sorted({backup.group for backup in latest}):
                 if missing := self._missing(self._follow(group)):
                     missing &= self._follow(group)
                 assert not missing, f"the latest backup of Raft group {group} lacks {sorted(missing)[:5]}"
-            for one in earlier:
-                lack = self._lack_of(one)
-                assert not lack or one not in self.archive.volumes(one.uuid)[1], f"the listed backup {one.path} lacks {lack}"
+            for backup in earlier:
+                missing_parts = self._describe_missing(backup)
+                assert not missing_parts or backup not in self.archive.volumes(backup.uuid)[1], (
+                    f"the listed backup {backup.path} lacks {missing_parts}"
+                )
 
     def _missing(self, objects: Iterable[str]) -> set[str]:
         missing = {key for key in objects if not Path(f"{self._store}/{key}").exists()}
-        return missing if self._bucket is None else missing - {one.key for one in self._bucket.list("")}
+        return missing if self._bucket is None else missing - {info.key for info in self._bucket.list("")}
 
     def _best_base(self, target: RecoveryTarget) -> Base:
         return choose_base(read_listing(self.archive, target), target)
 
     def _follow(self, group: int) -> set[str]:
-        """The objects that the group's latest state needs now."""
-        base, known = self._best_base(RecoveryTarget(group)), self._latest.get(group)
-        if known is None or known.base != base:
-            if known is not None:
+        """Replay the group's new log entries, and return the objects that its latest state needs."""
+        base, followed = self._best_base(RecoveryTarget(group)), self._latest.get(group)
+        if followed is None or followed.base != base:
+            if followed is not None:
                 self._latest.pop(group).replay.store.close()
             (directory := self._scratch / str(group)).mkdir(parents=True, exist_ok=True)
-            known = self._latest[group] = _Followed(
+            followed = self._latest[group] = _Followed(
                 base, ArchiveReplay(self.archive, RecoveryTarget(group), directory, silent), set()
             )
-            known.replay.install(ArchiveListing(self.archive.store.url, [base]))
-        elif not known.replay.has_more():
-            return known.objects
-        known.replay.advance()
-        known.objects.clear()
-        known.objects.update(self._metadata(base, known.replay.store.index_applied), _objects_of_state(known.replay.store))
-        return known.objects
+            followed.replay.install(ArchiveListing(self.archive.store.url, [base]))
+        elif not followed.replay.has_more():
+            return followed.objects
+        followed.replay.advance()
+        followed.objects.clear()
+        followed.objects.update(
+            self._metadata(base, followed.replay.store.index_applied), _objects_of_state(followed.replay.store)
+        )
+        return followed.objects
 
-    def _lack_of(self, backup: Earlier) -> str:
+    def _describe_missing(self, backup: Earlier) -> str:
         key = backup, retention.base_for(self.archive.bases(backup.group), backup)
         try:
             if key not in self._needs:
@@ -117,7 +127,7 @@ class ListedBackups:
         return ", ".join(sorted(self._missing(self._needs[key]))[:5])
 
     def _replayed(self, backup: Earlier) -> set[str]:
-        """The objects that an earlier backup needs."""
+        """Replay an earlier backup, and return the objects that it needs."""
         target = RecoveryTarget(backup.group, backup)
         with (
             tempfile.TemporaryDirectory(dir=self._scratch) as directory,
@@ -125,17 +135,21 @@ class ListedBackups:
         ):
             base = replay.install(ArchiveListing(self.archive.store.url, [self._best_base(target)]))
             replay.advance()
-            [volume] = [one for one in reads.volumes(replay.store) if one.is_live and _settings(one).uuid == backup.uuid]
-            kept = KeptByBackup(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
-            return {*self._metadata(base, backup.at), *_objects_of_tree(kept, volume)}
+            [volume] = [
+                candidate
+                for candidate in reads.volumes(replay.store)
+                if candidate.is_live and _settings(candidate).uuid == backup.uuid
+            ]
+            txn = KeptByBackup(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
+            return {*self._metadata(base, backup.at), *_objects_of_tree(txn, volume)}
 
     def _metadata(self, base: Base, index: int) -> Iterator[str]:
-        """The objects of a base, and of its log up to an index."""
+        """Yield the object keys of a base, and of its log up to `index`."""
         archive, top = self.archive, f"{FOLDER}/{self.archive.id}"
-        yield next((one.key for one in archive.store.list(f"{top}/bases/{base.path}")), f"{top}/bases/{base.path}")
+        yield next((info.key for info in archive.store.list(f"{top}/bases/{base.path}")), f"{top}/bases/{base.path}")
         yield from (f"{top}/parts/{base.path}/{number}" for number in range(archive.describe_base(base).parts))
-        log = chain(base.at, [one for one in archive.segments(base.group, base) if one.timeline == base.timeline])
-        yield from (one.stored.key for one in log if one.after < index)
+        log = chain(base.at, [segment for segment in archive.segments(base.group, base) if segment.timeline == base.timeline])
+        yield from (segment.stored.key for segment in log if segment.after < index)
 
 
 def _settings(volume: Volume) -> VolumeSettings:
@@ -152,11 +166,11 @@ def _objects_of_state(txn: ReadTxn) -> Iterator[str]:
 
 
 def _objects_of_tree(txn: ReadTxn, volume: Volume) -> Iterator[str]:
-    """Those of a restored copy, which has no snapshots."""
+    """Yield the object keys that a restored copy of the volume needs. Such a copy has no snapshots."""
     settings = _settings(volume)
     names, block_bytes = settings.objects(volume.name), settings.block_bytes
     nodes = (node for batch in TreeWalk(txn, load_known(txn, volume.root)).batches() for node in batch.nodes)
     chunks = (extents.EMPTY + chunk.extents for node in nodes for chunk in node.chunks)
-    for number, size in (one for chunk in chunks for one in extents.in_objects(chunk)):
+    for number, size in (stored_slice for chunk in chunks for stored_slice in extents.in_objects(chunk)):
         for index, start in enumerate(range(0, size, block_bytes)):
             yield names.key(number, index, min(block_bytes, size - start))

@@ -1,4 +1,4 @@
-"""What the volumes must show. A local directory has the live files, so Linux decides what each system call does."""
+"""The expected state of the volumes. The live files are in a local directory, so Linux decides what each system call does."""
 
 from __future__ import annotations
 
@@ -45,7 +45,10 @@ class Backup(NamedTuple):
 
 @dataclass(slots=True)
 class OpenFile:
-    """One descriptor on a mount, and one in the model. `is_dirty`: other mounts need not show its last write yet."""
+    """A file that is open both on a mount and in the model.
+
+    While `is_dirty` is set, other mounts need not show its last write yet.
+    """
 
     place: Place
     mount: str
@@ -56,9 +59,15 @@ class OpenFile:
 
 @dataclass(slots=True)
 class Model:
-    """`top` has the files, and `trash` the removed ones at the places in `trashed`. `groups`: the Raft group of each volume.
-    `arrivals` numbers the checkpoints. `has_future_log`: the clock was ahead since the last disaster. `tally` counts what
-    policies have done with files."""
+    """The expected state of all volumes.
+
+    - `top` is the directory with the live files.
+    - `trash` is the directory with the removed files, and `trashed` lists their original paths.
+    - `groups` maps each volume to its Raft group.
+    - `arrivals` numbers the checkpoints.
+    - `has_future_log` is set if the clock has been ahead at some time since the last disaster.
+    - `tally` counts what policies have done with files.
+    """
 
     top: Path
     trash: Path
@@ -77,13 +86,13 @@ class Model:
         return scan(self.top / place)
 
     def below(self, areas: Iterable[Place], is_wanted: Callable[[os.DirEntry[str]], bool] = lambda _: True) -> list[Place]:
-        """All that is inside these directories, in a fixed order."""
-        found = []
+        """List the entries below `areas` for which `is_wanted` is true, recursively and in a fixed order."""
+        places = []
         for directory in areas:
             for entry in sorted(os.scandir(self.top / directory), key=lambda entry: entry.name):
-                found += [directory / entry.name] if is_wanted(entry) else []
-                found += self.below([directory / entry.name], is_wanted) if is_directory(entry) else []
-        return found
+                places += [directory / entry.name] if is_wanted(entry) else []
+                places += self.below([directory / entry.name], is_wanted) if is_directory(entry) else []
+        return places
 
     def open_on(self, mount: str) -> list[OpenFile]:
         return [file for file in self.open_files if file.mount == mount]

@@ -12,17 +12,18 @@ from tests.system.whole.world import MOUNTS
 
 
 class Kind(enum.IntEnum):
-    """What a verb may do, and so what may run beside it."""
+    """What a verb may do, which determines what may run concurrently with it."""
 
     #: System calls on `step.mount`, and the same in the model.
     FILES = enum.auto()
     #: A command that changes or records what programs see. Faults happen meanwhile.
     COMMAND = enum.auto()
-    #: Programs must not notice it, so it leaves the model's files alone. File operations and faults happen meanwhile.
+    #: Maintenance that programs must not notice, so it leaves the model's files alone. File operations and faults happen
+    #: meanwhile.
     UPKEEP = enum.auto()
-    #: It breaks something, and lets it come back. Programs must not notice that either.
+    #: Breaks a component and lets it recover. Programs must not notice that either.
     FAULT = enum.auto()
-    #: Nothing runs beside it. It may use all mounts, and start programs.
+    #: Runs with nothing beside it. It may use all mounts, and start programs.
     ALONE = enum.auto()
 
 
@@ -35,14 +36,14 @@ class Verb(NamedTuple):
 
 
 class Round(NamedTuple):
-    """Its lanes run at the same time, and the verbs of each lane in order. Programs work on `mount`."""
+    """Lanes of verbs that run concurrently, while the verbs within a lane run in order. Programs work on `mount`."""
 
     mount: str
     lanes: list[list[Verb]]
 
     @property
     def kinds(self) -> set[Kind]:
-        return {one.kind for lane in self.lanes for one in lane}
+        return {verb.kind for lane in self.lanes for verb in lane}
 
 
 VERBS: Final[list[Verb]] = []
@@ -55,7 +56,7 @@ _TURNS: Final = 10
 def verb(
     kind: Kind, weight: float, *, needs_bucket: bool = False
 ) -> Callable[[Callable[[Step], None]], Callable[[Step], None]]:
-    """Add a function to the table. `weight`: how often it is drawn, relative to all others."""
+    """Return a decorator that adds a function to VERBS. `weight` is the relative frequency with which it is drawn."""
 
     def add(act: Callable[[Step], None]) -> Callable[[Step], None]:
         VERBS.append(Verb(act.__name__, kind, weight, act, needs_bucket))
@@ -65,37 +66,40 @@ def verb(
 
 
 def has_bucket(seed: int) -> bool:
-    """One seed in three has the second volume in a bucket with storage classes."""
+    """Return whether the second volume is in a bucket with storage classes, as it is for one seed in three."""
     return seed % 3 == 0
 
 
 def verbs_of(seed: int) -> list[Verb]:
     """The verbs that a seed can use."""
-    return [one for one in VERBS if has_bucket(seed) or not one.needs_bucket]
+    return [candidate for candidate in VERBS if has_bucket(seed) or not candidate.needs_bucket]
 
 
 def at_random(seed: int) -> Iterator[Round]:
-    """Rounds without an end."""
-    chance, mount = Random(seed), MOUNTS[0]
+    """Yield random rounds forever."""
+    rng, mount = Random(seed), MOUNTS[0]
     while True:
-        if chance.random() < _CHANGE_OF_MOUNT:
-            mount = chance.choice(MOUNTS)
-        [first] = _draw(seed, chance, 1, *Kind)
-        files = _draw(seed, chance, _FILE_STEPS_BESIDE, Kind.FILES)
-        command, upkeep = _draw(seed, chance, 1, Kind.COMMAND), _draw(seed, chance, 1, Kind.UPKEEP)
+        if rng.random() < _CHANGE_OF_MOUNT:
+            mount = rng.choice(MOUNTS)
+        [first] = _draw(seed, rng, 1, *Kind)
+        files = _draw(seed, rng, _FILE_STEPS_BESIDE, Kind.FILES)
+        command, upkeep = _draw(seed, rng, 1, Kind.COMMAND), _draw(seed, rng, 1, Kind.UPKEEP)
         beside = {Kind.UPKEEP: [[], [files], [files]], Kind.FAULT: [[], [files], [command], [upkeep, files]]}
-        yield Round(mount, [[first], *chance.choice(beside.get(first.kind, [[]]))])
+        yield Round(mount, [[first], *rng.choice(beside.get(first.kind, [[]]))])
 
 
 def each_once(verbs: Iterable[Verb], seed: int, used: Container[str]) -> Iterator[Round]:
-    """By kind, with a few file operations beside those that allow it. A verb gets further turns until the run has `used` it."""
-    chance = Random(seed)
-    for one in sorted(verbs, key=lambda one: one.kind) * _TURNS:
-        if one.name not in used:
-            beside = [_draw(seed, chance, 4, Kind.FILES)] if one.kind in (Kind.UPKEEP, Kind.FAULT) else []
-            yield Round(chance.choice(MOUNTS), [[one], *beside])
+    """Yield a round for each verb, ordered by kind, with a few concurrent file operations where the kind allows them.
+
+    A verb gets further turns until its name is in `used`.
+    """
+    rng = Random(seed)
+    for candidate in sorted(verbs, key=lambda candidate: candidate.kind) * _TURNS:
+        if candidate.name not in used:
+            beside = [_draw(seed, rng, 4, Kind.FILES)] if candidate.kind in (Kind.UPKEEP, Kind.FAULT) else []
+            yield Round(rng.choice(MOUNTS), [[candidate], *beside])
 
 
-def _draw(seed: int, chance: Random, count: int, *kinds: Kind) -> list[Verb]:
-    verbs = [one for one in verbs_of(seed) if one.kind in kinds]
-    return chance.choices(verbs, [one.weight for one in verbs], k=count)
+def _draw(seed: int, rng: Random, count: int, *kinds: Kind) -> list[Verb]:
+    verbs = [candidate for candidate in verbs_of(seed) if candidate.kind in kinds]
+    return rng.choices(verbs, [candidate.weight for candidate in verbs], k=count)

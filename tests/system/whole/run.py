@@ -1,4 +1,4 @@
-"""Runs a plan, and says where it has failed."""
+"""Runs a plan, and reports the step at which it failed."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ _SHOWN_STEPS: Final = 60
 
 
 class Failure(AssertionError):
-    """A run has found something. Its cause is the check that failed."""
+    """Raised when a run fails. Its `__cause__` is the failed check."""
 
 
 class Run:
-    """`used` counts the steps of each verb, without the skipped ones. `lines` tell what each step did, by its number.
-    `watches_backups`: check the listed backups after each step, and not only at the end."""
+    """One run of the system test.
+
+    `used` counts the steps of each verb, without the skipped steps. `lines` maps each step's number to its log. If
+    `watches_backups` is set, the listed backups are checked after each step, and not only at the end.
+    """
 
     def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
         self._world = World(
@@ -44,11 +47,11 @@ class Run:
         with (
             ThreadPoolExecutor(3, "lane") as pool,
             self._world,
-        ):  # the world ends first, which frees threads that wait for a mount
+        ):  # the world closes first, which unblocks threads that wait for a mount
             self._world.start()
             try:
-                for one in itertools.chain([first], rounds, [last]):
-                    self._play(one, pool)
+                for round_ in itertools.chain([first], rounds, [last]):
+                    self._play(round_, pool)
             except Exception as error:
                 steps = "\n".join(self.history()[-_SHOWN_STEPS:])
                 raise Failure(f"the last steps:\n{steps}\nseed {self._seed} has failed: {error}") from error
@@ -56,11 +59,11 @@ class Run:
                 (self._world.home / "steps.txt").write_text("\n".join([*self.history(), ""]))
 
     def count(self, title: str) -> int:
-        """The sum of one line of the summary."""
+        """Return the total of the summary line with this title."""
         return self._world.model.tally[title].total()
 
     def summary(self) -> list[str]:
-        """How many files policies have removed, under which events, and why the others have stayed."""
+        """Return lines that report how many files policies removed, after which events, and why the other files were kept."""
         tally = self._world.model.tally
         lines = [f"{tally['expired by'].total()} files have expired, as in the model"]
         for title, counts in sorted(tally.items()):
@@ -70,14 +73,17 @@ class Run:
     def history(self) -> list[str]:
         return [f"{number} {line}" for number, lines in sorted(self.lines.items()) for line in lines]
 
-    def _play(self, one: Round, pool: ThreadPoolExecutor) -> None:
-        """Changes that a mount has not sent arrive late if a fault delays them for 5 s, and until then others see an old state.
-        The model has no such state. So only the mount that is at work has unsent changes during a fault, or during a move."""
-        world, kinds = self._world, one.kinds
-        working = [one.mount] if kinds.isdisjoint({Kind.COMMAND, Kind.ALONE}) else []
+    def _play(self, round_: Round, pool: ThreadPoolExecutor) -> None:
+        """Run the lanes of one round concurrently.
+
+        If a fault delays a mount's unsent changes for 5 s, they arrive late, and until then other mounts see an old state,
+        which the model cannot represent. So before a fault or a move, all mounts but the working one are synced.
+        """
+        world, kinds = self._world, round_.kinds
+        working = [round_.mount] if kinds.isdisjoint({Kind.COMMAND, Kind.ALONE}) else []
         idle = [mount for mount in MOUNTS if mount not in working]
         may_interrupt = not kinds.isdisjoint({Kind.UPKEEP, Kind.FAULT})
-        lanes = [[(next(self._numbers), verb) for verb in lane] for lane in one.lanes]
+        lanes = [[(next(self._numbers), verb) for verb in lane] for lane in round_.lanes]
 
         def at_once(*tasks: tuple[object, ...]) -> None:
             done, running = wait([pool.submit(*task) for task in tasks], _ROUND_S, FIRST_EXCEPTION)
@@ -86,21 +92,21 @@ class Run:
             assert not running, f"a step hangs for {_ROUND_S} s"
 
         at_once((world.sync if may_interrupt else world.publish, idle))
-        at_once(*((self._play_lane, one, lane) for lane in lanes))
+        at_once(*((self._play_lane, round_, lane) for lane in lanes))
         if may_interrupt:
             at_once((world.sync, MOUNTS))
 
-    def _play_lane(self, one: Round, lane: list[tuple[int, Verb]]) -> None:
+    def _play_lane(self, round_: Round, lane: list[tuple[int, Verb]]) -> None:
         for number, verb in lane:
             lines = self.lines[number] = []
-            label = f"{'|' if len(one.lanes) > 1 else ' '} {one.mount} {verb.name}"
+            label = f"{'|' if len(round_.lanes) > 1 else ' '} {round_.mount} {verb.name}"
 
-            def tell(text: str, lines: list[str] = lines, label: str = label) -> None:
-                lines.append(f"{label}: {self._neutral(text)}")
+            def log(text: str, lines: list[str] = lines, label: str = label) -> None:
+                lines.append(f"{label}: {self._normalized(text)}")
 
-            step = Step(self._world, self._seed, number, one.mount, tell, Kind.FAULT in one.kinds)
-            if len(one.lanes) > 1:
-                let_pass(step.chance.uniform(0, 0.6 if verb.kind is Kind.FAULT else 0.1), "the lanes overlap at any point")
+            step = Step(self._world, self._seed, number, round_.mount, log, Kind.FAULT in round_.kinds)
+            if len(round_.lanes) > 1:
+                let_pass(step.rng.uniform(0, 0.6 if verb.kind is Kind.FAULT else 0.1), "the lanes overlap at any point")
             try:
                 verb.act(step)
                 if self._watches_backups:
@@ -111,18 +117,18 @@ class Run:
                 raise AssertionError(f"step {number}, {verb.name}: {error}") from error
             self.used[verb.name] += 1
 
-    def _neutral(self, text: str) -> str:
-        """Without the paths and ports that differ from run to run."""
+    def _normalized(self, text: str) -> str:
+        """Return `text` without the paths and ports that differ from run to run."""
         return text.replace(f"{self._world.home}/", "").replace(self._world.cluster.address, "cluster")
 
 
 def is_encrypted(seed: int) -> bool:
-    """Three seeds in four have encrypted volumes."""
+    """Return whether the volumes are encrypted, as they are for three seeds in four."""
     return seed % 4 != 0
 
 
 def for_seconds(rounds: Iterable[Round], seconds: float) -> Iterator[Round]:
-    """The time counts from the first round."""
+    """Yield rounds until `seconds` have passed since the first round."""
     end_s = time.monotonic() + seconds
     yield from itertools.takewhile(lambda _: time.monotonic() < end_s, rounds)
 

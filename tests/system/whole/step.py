@@ -1,4 +1,4 @@
-"""What a verb works with. Its choices come from the seed and the model alone, so a seed repeats its steps."""
+"""The context in which a verb runs. Its choices depend only on the seed and the model, so a seed reproduces its steps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.system.whole.world import RECOVERY_S, World
 T = TypeVar("T")
 
 ROOT, USER = 0, 1000
-#: Few, so that new names are often taken.
+#: There are few names, so that a new name often collides with an existing one.
 NAMES: Final = tuple("abcdefgh")
 #: The largest sizes of files that are tiny, inline, packed, of a few blocks, and so large that `close` waits for the store.
 SIZES: Final = (100, 4096, 60_000, 600_000, 1_500_000)
@@ -38,35 +38,39 @@ class Skip(Exception):
 
 
 class Step:
-    """One use of a verb. `is_disturbed`: a fault happens meanwhile. `tell` gets a line about each action, before it happens."""
+    """One execution of a verb.
+
+    `is_disturbed` is set if a fault happens concurrently. `log` is called with a line about each action, before the action
+    happens.
+    """
 
     def __init__(
-        self, world: World, seed: int, number: int, mount: str, tell: Callable[[str], None], is_disturbed: bool
+        self, world: World, seed: int, number: int, mount: str, log: Callable[[str], None], is_disturbed: bool
     ) -> None:
         self.world, self.model = world, world.model
         self.number, self.mount, self.top = number, mount, world.home / mount
-        self.chance = Random(f"{seed} {number}")
-        self.tell = tell
+        self.rng = Random(f"{seed} {number}")
+        self.log = log
         self.is_disturbed = is_disturbed
-        self.call_for_real = partial(_call_below, self.top)  # a verb may choose another way to the volume
+        self.call_for_real = partial(_call_below, self.top)  # a verb may replace this to bypass the mount
 
     # -- choices ---------------------------------------------------------------------------------------------------------------
 
     def pick(self, choices: Sequence[T]) -> T:
-        """Raises Skip if there is none."""
+        """Pick a random element. Raises Skip if `choices` is empty."""
         if not choices:
             raise Skip
-        return self.chance.choice(choices)
+        return self.rng.choice(choices)
 
     def entry(self, near: Place | None = None) -> Place:
-        """Of any type. `near`, here and below: it is in the same volume as this."""
+        """Pick an entry of any type. Here and in the methods below, `near` restricts the choice to the volume of that path."""
         return self.pick(self.model.below(_areas(near)))
 
     def file(self, near: Place | None = None) -> Place:
-        """Often one that a mount has open, because conflicts need two uses of the same file."""
+        """Pick a regular file, often one that a mount has open, because conflicts need two uses of the same file."""
         files = self.model.below(_areas(near), is_file)
         in_use = [file.place for file in self.model.open_files if file.place in files]
-        return self.pick(in_use if in_use and self.chance.random() < _FILES_IN_USE else files)
+        return self.pick(in_use if in_use and self.rng.random() < _FILES_IN_USE else files)
 
     def directory(self) -> Place:
         return self.pick(self.model.below(AREAS, is_directory))
@@ -75,28 +79,28 @@ class Step:
         return self.pick(self.model.below(AREAS, lambda entry: not entry.is_symlink()))
 
     def parent(self, near: Place | None = None) -> Place:
-        """A directory with room for more."""
+        """Pick a directory that has room for more entries."""
         area = self.pick([area for area in _areas(near) if len(self.model.below([area])) < _ENTRIES_MAX])
-        return self.pick([area, *(one for one in self.model.below([area], is_directory) if len(one.parts) < _DEPTH_MAX)])
+        return self.pick([area, *(place for place in self.model.below([area], is_directory) if len(place.parts) < _DEPTH_MAX)])
 
     def name(self, near: Place | None = None) -> Place:
-        """It may be taken."""
+        """Pick a path for a new entry. The path may already exist."""
         return self.parent(near) / self.pick(NAMES)
 
     def new_name(self, near: Place | None = None) -> Place:
         return self.parent(near) / f"new{self.number}"
 
     def size(self) -> int:
-        return self.chance.randint(1, *self.chance.choices(SIZES, _SIZE_WEIGHTS))
+        return self.rng.randint(1, *self.rng.choices(SIZES, _SIZE_WEIGHTS))
 
     def data(self, size: int = 0) -> bytes:
-        """Some of it can be compressed."""
+        """Return `size` random bytes, or a random amount if `size` is 0. Half of the time they are compressible."""
         size = size or self.size()
-        pattern = self.chance.randbytes(self.pick([size, 251]))
+        pattern = self.rng.randbytes(self.pick([size, 251]))
         return (pattern * (size // len(pattern) + 1))[:size]
 
     def target(self, place: Place) -> str:
-        """A place as commands take it: a path on the mount, or a URL."""
+        """Return a command argument for `place`: at random, its path on the mount or its URL."""
         return self.pick([str(self.top / place), self.world.url(place)])
 
     # -- actions ---------------------------------------------------------------------------------------------------------------
@@ -106,7 +110,7 @@ class Step:
 
         Arguments that are a Place become paths. Returns whether the call has succeeded."""
         user = self.pick([ROOT, ROOT, USER]) if user is None else user
-        self.tell(f"{act.__name__}({', '.join(map(_shown, arguments))}) as {user}")
+        self.log(f"{act.__name__}({', '.join(map(_shown, arguments))}) as {user}")
 
         def outcome(call: Callable[..., object]) -> tuple[str, object]:
             try:
@@ -114,19 +118,22 @@ class Step:
             except OSError as error:
                 return errno.errorcode[error.errno or 0], None
 
-        (wanted, wanted_result), (found, result) = outcome(partial(_call_below, self.model.top)), outcome(self.call_for_real)
-        assert found == wanted, f"the mount gives {found}, and the model {wanted}"
-        assert result == wanted_result, f"the result {difference(result, wanted_result)}"
-        return found == "success"
+        expected_status, expected_result = outcome(partial(_call_below, self.model.top))
+        status, result = outcome(self.call_for_real)
+        assert status == expected_status, f"the mount gives {status}, and the model {expected_status}"
+        assert result == expected_result, f"the result {difference(result, expected_result)}"
+        return status == "success"
 
     def command(self, *words: object, done: str | None = None, is_told: bool = True, asks_mount: bool = False) -> str:
-        """Run `keelfs`, and return its output. Only a fault may make it fail, and then it is repeated.
+        """Run `keelfs`, and return its output. The command may only fail during a fault, and is then retried.
 
-        `done`: the refusal of a repetition which means that an earlier attempt has taken effect.
-        `is_told`: false if the words differ between runs, and so do not belong in the list of steps.
-        `asks_mount`: run it without credentials. Submounts would make the mount refuse, so it gets paths that have none."""
+        - `done` is the error text by which a retry shows that an earlier attempt has taken effect.
+        - `is_told` must be false if the arguments differ between runs, to keep them out of the list of steps.
+        - `asks_mount` runs the command without credentials, through the mount. The mount would refuse paths with submounts, so
+          they are rewritten to a bind mount that has none.
+        """
         if is_told:
-            self.tell(" ".join(["keelfs", *map(str, words)]) + " through the mount" * asks_mount)
+            self.log(" ".join(["keelfs", *map(str, words)]) + " through the mount" * asks_mount)
         run = partial(keelfs_as, User(0, 0)) if asks_mount else self.world.cluster.keelfs
         if asks_mount:
             words = tuple(str(word).replace(str(self.top), str(self.world.submounts[self.mount].bare)) for word in words)
@@ -144,7 +151,7 @@ class Step:
             wait_for(succeeds, "the command to succeed", RECOVERY_S, every_s=1)
         finally:
             with (self.world.home / "refusals.txt").open("a") as refusals:
-                refusals.writelines(f"{self.number}: {one.stderr}" for one in attempts if one.returncode)
+                refusals.writelines(f"{self.number}: {attempt.stderr}" for attempt in attempts if attempt.returncode)
         return attempts[-1].stdout + attempts[-1].stderr * ("--json" not in words)
 
     def compare(self, place: Place, top: Path | None = None) -> None:
@@ -154,7 +161,7 @@ class Step:
 
 @contextlib.contextmanager
 def acting_as(user: int) -> Iterator[None]:
-    """The file operations of this thread are those of a user, without root's capabilities."""
+    """Perform this thread's file operations as `user`, without root's capabilities."""
     _LIBC.setfsgid(user)
     _LIBC.setfsuid(user)
     try:

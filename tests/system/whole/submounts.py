@@ -1,4 +1,4 @@
-"""File systems on directories of a volume, as pods and Apptainer have them. They must outlast all that happens to it."""
+"""File systems mounted on a volume's directories, as in pods and Apptainer. They must stay mounted through all faults."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ _MARK: Final = "mark"
 
 
 class Submounts:
-    """In each of some directories: a tmpfs, a bind mount of `source`, and a tmpfs in another mount namespace.
-    `bare` is a bind mount of `top` that has none of them."""
+    """Mounts a tmpfs, a bind mount of `source`, and a tmpfs in another mount namespace in each of `directories`.
+
+    `bare` is a bind mount of `top` without these submounts.
+    """
 
     def __init__(self, top: Path, directories: Iterable[Path], source: Path) -> None:
         self._own: list[Path] = []
@@ -41,8 +43,8 @@ class Submounts:
         self._own.append(self.bare)
 
     def check(self) -> None:
-        gone = [str(path) for path in self._all if not (path / _MARK).exists()]
-        assert not gone, f"these are no longer mounted: {gone}"
+        unmounted = [str(path) for path in self._all if not (path / _MARK).exists()]
+        assert not unmounted, f"these are no longer mounted: {unmounted}"
 
     def close(self) -> None:
         self._namespace.communicate()

@@ -1,4 +1,6 @@
-"""The verbs must keep what the model of keep=N assumes: the numbers in the names tell the order of the last changes."""
+"""The model of keep=N assumes that the numbers in the names give the order of the last changes. The verbs must
+preserve that.
+"""
 
 from __future__ import annotations
 
@@ -19,26 +21,27 @@ from tests.system.whole.world import MOUNTS
 AREA = AREAS[0]
 
 
-def a_restore_brings_back_the_older_one(step: Step) -> None:
+def restore_the_older_checkpoint(step: Step) -> None:
     old, new = (policies.checkpoint_name(step, AREA) for _ in range(2))
     step.call(files.unpack, old, b"old", 1, user=ROOT)
     step.call(os.mkdir, new, user=ROOT)
     step.call(files.replace, new / "shard", b"new", user=ROOT)
-    commands.delete_snapshot(step)  # so that the restore has no choice
+    commands.delete_snapshot(step)  # so that the restore must pick the next snapshot
     step.command("snapshot", "create", step.top / AREA, "both")
     step.model.snapshots["both"] = Snapshot(AREA, step.model.tree(AREA))
     step.call(os.unlink, old, user=ROOT)
     commands.restore_in_place(step)
 
 
-def an_earlier_entry_of_the_directory_becomes_one(step: Step) -> None:
+def rename_an_old_file_to_a_checkpoint(step: Step) -> None:
     step.call(files.unpack, AREA / "early", b"new", 2, user=ROOT)
     step.call(files.unpack, policies.checkpoint_name(step, AREA), b"old", 1, user=ROOT)
     policies.move_in(step, AREA / "early", policies.checkpoint_name(step, AREA), ROOT)
 
 
-def both_have_shards_with_two_names(step: Step) -> None:
-    old, *_, new = (policies.checkpoint_name(step, AREA) for _ in range(11))  # further apart than the order of saving strays
+def create_checkpoints_with_hard_links(step: Step) -> None:
+    # Too far apart for `saving_order` to swap them.
+    old, *_, new = (policies.checkpoint_name(step, AREA) for _ in range(11))
     step.call(os.mkdir, old, user=ROOT)
     step.call(os.chown, created_first := AREAS[1] / "start", ROOT, ROOT, user=ROOT)
     files.move(step, created_first, new, ROOT)
@@ -58,7 +61,7 @@ def keep_one(step: Step) -> None:
 @pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     "prepare",
-    [a_restore_brings_back_the_older_one, an_earlier_entry_of_the_directory_becomes_one, both_have_shards_with_two_names],
+    [restore_the_older_checkpoint, rename_an_old_file_to_a_checkpoint, create_checkpoints_with_hard_links],
 )
 def test_the_model_and_the_servers_keep_the_same_checkpoint(home: Path, prepare: Callable[[Step], None]) -> None:
     lane = [Verb(act.__name__, Kind.ALONE, 0, act) for act in (prepare, keep_one)]

@@ -17,7 +17,7 @@ from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
 
-def test_each_verb_once(home: Path) -> None:
+def test_each_fast_verb_agrees_with_the_model(home: Path) -> None:
     left_out = AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
     run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
     run.play(plan.each_once(verbs, 1, run.used))
@@ -31,7 +31,7 @@ def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
 
 
 @pytest.mark.full
-def test_clones_leave_closed_directories(home: Path) -> None:
+def test_clones_out_of_restricted_directories_agree_with_the_model(home: Path) -> None:
     changes = [files.mkdir, files.create, files.link, files.chmod, files.chmod, files.chown, files.set_acl] * 4
     copies = [commands.clone, commands.restore_to_new_name] * 4
     (run := Run(home, seed=1, watches_backups=False)).play(in_order(*changes * 2, commands.create_snapshot, *changes, *copies))
@@ -39,14 +39,14 @@ def test_clones_leave_closed_directories(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_each_slow_verb_once(home: Path) -> None:
+def test_each_slow_backup_verb_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))
     assert [act.__name__ for act in backups.SLOW if not run.used[act.__name__]] == []
 
 
 @pytest.mark.full
-def test_each_slow_verb_of_policies_once(home: Path) -> None:
+def test_each_slow_policy_verb_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
@@ -61,7 +61,7 @@ def test_either_site_alone_has_everything_after_switchovers(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_each_verb_of_storage_classes_once(home: Path) -> None:
+def test_each_storage_class_verb_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=3)
     acts = classes.move_to_class, classes.archive_and_recall, classes.recall_all
     run.play(in_order(backups.back_up, *acts, upkeep.collect_garbage))
@@ -71,13 +71,13 @@ def test_each_verb_of_storage_classes_once(home: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=10, full_s=600)
-def test_random_steps(home: Path, budget: Budget) -> None:
+def test_random_steps_agree_with_the_model(home: Path, budget: Budget) -> None:
     (run := Run(home, budget.seed)).play(for_seconds(plan.at_random(budget.seed), budget.seconds))
     print(f"{run.used.total()} steps", *run.summary(), sep="\n")
 
 
 @pytest.mark.full
-def test_a_flood_makes_the_lease_rotate(home: Path) -> None:
+def test_two_mounts_flooding_a_directory_rotate_its_lease(home: Path) -> None:
     """A busy machine can hide a rotation, so this repeats the flood until it has seen one."""
     run = Run(home, seed=1)
 
@@ -89,7 +89,7 @@ def test_a_flood_makes_the_lease_rotate(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_seed_repeats_its_steps(home: Path) -> None:
+def test_the_same_seed_gives_the_same_steps(home: Path) -> None:
     histories = []
     for name in ("first", "second"):
         (home / name).mkdir()
@@ -100,7 +100,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
     assert histories[0] == histories[1]
 
 
-#: For each defect, the steps that reveal it if they are repeated, and the failure.
+#: For each defect, the steps that reveal it when repeated, and a pattern for the expected failure.
 FINDINGS = {
     "frees-what-snapshots-keep": (
         [commands.create_snapshot, *[files.rewrite] * 10, checks.fsck],
@@ -121,7 +121,10 @@ FINDINGS = {
 @pytest.mark.full
 @pytest.mark.parametrize("defect", defects.OWN)
 def test_a_planted_defect_is_found(home: Path, defect: str) -> None:
-    """Backups are replayed only for their own defect: this process lacks the others, and would only get other digests."""
+    """Backups are replayed after each step only for the backup defect.
+
+    This process does not have the planted defect, so with the other defects its replay would only fail with different digests.
+    """
     acts, finding = FINDINGS[defect]
     with pytest.raises(Failure, match=finding):
         Run(home, seed=1, defect=defect, watches_backups=defect == "forgets-lost-backups").play(in_order(*acts * 10))

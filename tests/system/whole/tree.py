@@ -1,4 +1,4 @@
-"""What programs see of a directory tree: reads it, builds a copy of it, and compares two."""
+"""Scans, copies and compares directory trees as programs see them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 JUNCTION: Final = "attached"
-#: How the names of mount points begin.
+#: The prefix of the names of mount points.
 MOUNTED: Final = "mounted-"
 #: Verbs set only times before this one. Later ones come from a clock, and so differ between the model and a volume.
 SET_TIMES_END_NS: Final = 10**18
@@ -17,7 +17,10 @@ SET_TIMES_END_NS: Final = 10**18
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A file of any type. `first_name`: of its hard links in the tree. `data`: its bytes, or a symbolic link's target."""
+    """A file of any type.
+
+    `first_name` is the first of its hard links in the tree. `data` holds its bytes, or the target of a symbolic link.
+    """
 
     mode: int
     owner: tuple[int, int]
@@ -29,7 +32,7 @@ class Entry:
     data: bytes = field(default=b"", repr=False)
 
 
-#: By path from the top, which is ".". A directory comes before its entries.
+#: Entries by their path from the top, which is ".". A directory comes before its entries.
 Tree = dict[str, Entry]
 
 
@@ -40,18 +43,18 @@ def scan(top: Path) -> Tree:
 
     def visit(name: str) -> None:
         path = top / name
-        found = path.lstat()
+        info = path.lstat()
         xattrs = {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
-        mtime_ns = found.st_mtime_ns if found.st_mtime_ns < SET_TIMES_END_NS else None
-        attributes = found.st_mode, (found.st_uid, found.st_gid), mtime_ns, xattrs
-        if stat.S_ISDIR(found.st_mode):
+        mtime_ns = info.st_mtime_ns if info.st_mtime_ns < SET_TIMES_END_NS else None
+        attributes = info.st_mode, (info.st_uid, info.st_gid), mtime_ns, xattrs
+        if stat.S_ISDIR(info.st_mode):
             tree[name] = Entry(*attributes)
             for child in sorted(os.listdir(path)):
                 if child != JUNCTION and not child.startswith(MOUNTED):
                     visit(os.path.normpath(f"{name}/{child}"))
         else:
-            data = os.fsencode(path.readlink()) if stat.S_ISLNK(found.st_mode) else _read(path)
-            tree[name] = Entry(*attributes, found.st_size, found.st_nlink, first_names.setdefault(found.st_ino, name), data)
+            data = os.fsencode(path.readlink()) if stat.S_ISLNK(info.st_mode) else _read(path)
+            tree[name] = Entry(*attributes, info.st_size, info.st_nlink, first_names.setdefault(info.st_ino, name), data)
 
     visit(".")
     return tree
@@ -61,7 +64,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        error.filename = str(path)  # only `open` names it
+        error.filename = str(path)  # only errors of `open` include the path
         raise
 
 
@@ -93,25 +96,26 @@ def _set_attributes(path: Path, entry: Entry) -> None:
         os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
 
-def differences(found: Tree, wanted: Tree) -> list[str]:
-    """One line for each."""
-    lines = [f"{name} is missing" for name in wanted if name not in found]
-    lines += [f"{name} should not exist" for name in found if name not in wanted]
-    for name in filter(found.__contains__, wanted):
-        for key in (one.name for one in fields(Entry)):
-            if (got := getattr(found[name], key)) != (right := getattr(wanted[name], key)):
-                lines.append(f"{name}: {key} {difference(got, right)}")
+def differences(actual: Tree, expected: Tree) -> list[str]:
+    """Return one line for each difference between two trees."""
+    lines = [f"{name} is missing" for name in expected if name not in actual]
+    lines += [f"{name} should not exist" for name in actual if name not in expected]
+    for name in filter(actual.__contains__, expected):
+        for key in (entry_field.name for entry_field in fields(Entry)):
+            actual_value, expected_value = getattr(actual[name], key), getattr(expected[name], key)
+            if actual_value != expected_value:
+                lines.append(f"{name}: {key} {difference(actual_value, expected_value)}")
     return lines
 
 
-def difference(found: object, wanted: object) -> str:
-    """How two values differ, without all the bytes of a file."""
-    if isinstance(found, bytes) and isinstance(wanted, bytes):
-        at = next((at for at in range(len(wanted)) if found[at : at + 1] != wanted[at : at + 1]), len(wanted))
-        return f"has {found[at : at + 8]!r} at {at} of {len(found)}, not {wanted[at : at + 8]!r} of {len(wanted)}"
-    return f"is {found!r:.300}, not {wanted!r:.300}"
+def difference(actual: object, expected: object) -> str:
+    """Describe how two values differ. For bytes, show only the first difference."""
+    if isinstance(actual, bytes) and isinstance(expected, bytes):
+        at = next((at for at in range(len(expected)) if actual[at : at + 1] != expected[at : at + 1]), len(expected))
+        return f"has {actual[at : at + 8]!r} at {at} of {len(actual)}, not {expected[at : at + 8]!r} of {len(expected)}"
+    return f"is {actual!r:.300}, not {expected!r:.300}"
 
 
-def require_equal(top: Path, wanted: Tree) -> None:
-    lines = differences(scan(top), wanted)
+def require_equal(top: Path, expected: Tree) -> None:
+    lines = differences(scan(top), expected)
     assert not lines, "\n  ".join([f"{top} differs from the model:", *lines[:20]])

@@ -44,21 +44,24 @@ HELD, PLAIN = MOUNTS = ("held", "plain")
 #: The mount at the mirror.
 FAR: Final = "far"
 GROUPS: Final = (1, 2)
-#: For whatever must come back after a fault, also on a busy machine.
+#: The timeout for recovering from a fault, long enough for a busy machine.
 RECOVERY_S: Final = 180.0
 
 _RIGHT_TO_CACHE: Final = re.compile(r"has (lost|regained) the right to cache.* process=(\d+) root=(\d+)")
 _COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
-#: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
+#: Longer than any pause, but still short, because a new leader removes nothing until the session of a killed mount has expired.
 _SESSION_TTL: Final = ("--session-ttl", "30s")
 #: Longer than all the time that a run skips.
 _TRASH: Final = ("--trash-days", 30)
 
 
 class World:
-    """Everything lies below `home`. The volumes of one mount are all encrypted, or none is.
-    `has_bucket`: the second volume has its data in a bucket with storage classes."""
+    """The cluster, the mirror, the mounts and the model, all below `home`.
+
+    Either all volumes are encrypted or none is, because they share their mounts. With `has_bucket`, the second volume stores
+    its data in a bucket with storage classes.
+    """
 
     def __init__(
         self, home: Path, *, is_encrypted: bool, has_bucket: bool, has_few_watches: bool = False, defect: str = ""
@@ -91,7 +94,7 @@ class World:
         )
 
     def forget_backups(self) -> None:
-        """The cluster leaves its archive, so `listed` has to open the next one."""
+        """Forget all backups when the cluster switches to a new archive, so that `listed` opens that archive."""
         self.model.backups.clear()
         if (listed := self.__dict__.pop("listed", None)) is not None:
             listed.close()
@@ -145,18 +148,21 @@ class World:
     # -- mounts ----------------------------------------------------------------------------------------------------------------
 
     def mount(self, name: str) -> None:
-        """One of MOUNTS, with its submounts. Only in a cache group does a mount cache a `file://` store on its disk."""
+        """Start one of MOUNTS, with its submounts.
+
+        It joins a cache group, because a mount otherwise does not cache a `file://` store on its disk.
+        """
         top = self.cluster.mount(name, "--cache-group", "system", *(("--state-dir", self.held.state) if name == HELD else ()))
         self.submounts[name] = Submounts(top, [top / area for area in AREAS], self.home / "bound")
 
     @contextlib.contextmanager
     def fresh_mount(self, url: str = "") -> Iterator[Path]:
-        """One that has nothing cached, and reads all data from the store."""
+        """Provide a temporary mount that has nothing cached, and so reads all data from the store."""
         yield self.cluster.mount("fresh", url=url)
         self.cluster.unmount("fresh")
 
     def unmount(self) -> None:
-        """Cleanly. That fails if a mount has lost changes."""
+        """Unmount all mounts cleanly, which fails if a mount has lost changes."""
         self.close_files(self.model.open_files)
         while self.submounts:
             self.submounts.popitem()[1].close()
@@ -164,7 +170,7 @@ class World:
             self.cluster.unmount(name)
 
     def abort_mounts(self) -> None:
-        """End all calls that wait for a mount."""
+        """Abort all system calls that wait for a mount."""
         for name in self.cluster.mounts:
             ctypes.CDLL(None).umount2(bytes(self.home / name), _MNT_FORCE)
 
@@ -199,20 +205,20 @@ class World:
         return self.cluster.url_of(str(volume / place.relative_to(VOLUMES[volume])))
 
     def leaders(self) -> dict[int, str]:
-        """Wait until all servers work. Returns the leader of each Raft group."""
+        """Wait until all servers are healthy, and return the leader of each Raft group."""
         has_jumped = any(era.wrong_ns for era in self.model.ages.eras)
 
         def healthy() -> tuple[ClusterView, ...]:
             with contextlib.suppress(ClientError):
                 views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
-                if len(views) == len(GROUPS) and all(_works(one, has_jumped) for one in views):
+                if len(views) == len(GROUPS) and all(_is_healthy(view, has_jumped) for view in views):
                     return views
             return ()
 
         return {view.group: view.leader for view in wait_for(healthy, "all servers to work", RECOVERY_S, every_s=0.2)}
 
     def await_archive(self) -> None:
-        """Wait until the backups have all changes. It only looks, so the leaders upload at their own pace."""
+        """Wait until the backups have all changes. This only polls, so the leaders upload at their own pace."""
 
         def has_all() -> bool:
             with contextlib.suppress(ClientError):
@@ -228,8 +234,11 @@ class World:
         wait_for(has_all, "the backups to have all changes", RECOVERY_S, every_s=0.2)
 
     def lose_servers(self, but: str = "") -> None:
-        """Kill all servers, and delete their disks, except that of one node. The mounts and the mirror end too, because they
-        cannot follow a restored cluster. The mounts keep their disk caches."""
+        """Kill all servers and delete their disks, except the disk of the node `but`.
+
+        The mounts and the mirror are stopped too, because they cannot follow a restored cluster. The mounts keep their disk
+        caches.
+        """
         cluster = self.cluster
         self.close_files(self.model.open_files)
         while self.submounts:
@@ -245,7 +254,9 @@ class World:
                 shutil.rmtree(data, ignore_errors=True)
 
     def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
-        """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
+        """After `lose_servers`, start the node `first`, which has the data, add the others, and recreate the mirror and the
+        mounts.
+        """
         cluster = self.cluster
         self.model.ages.happened("a disaster", *VOLUMES)
         self.model.has_future_log = False
@@ -255,8 +266,8 @@ class World:
             with cluster.admin() as client:
                 groups.await_nodes(client, RECOVERY_S, lambda text: None)
                 for group in client.each_group().values():
-                    for lost in group.mirrors():
-                        group.forget_mirror(lost.cluster)
+                    for lost_mirror in group.mirrors():
+                        group.forget_mirror(lost_mirror.cluster)
             for volume in VOLUMES if takes_ownership else ():
                 cluster.keelfs("volume", "claim", cluster.url_of(volume))
         self._start_mirror()
@@ -270,20 +281,22 @@ class World:
         return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
 
     def may_cache(self, mount: str) -> bool:
-        """False while the mount's present process has lost that right for a volume, so that no change waits for it."""
+        """Return False while the mount's current process has lost the right to cache some volume, so that no change waits for
+        it.
+        """
         log = (self.home / f"{mount}.log").read_text(errors="replace")
         last = {(process, root): event for event, process, root in _RIGHT_TO_CACHE.findall(log)}
         return not any(event == "lost" and Path(f"/proc/{process}").exists() for (process, _), event in last.items())
 
     def complaints(self) -> list[str]:
-        """The lines of all logs that tell of a bug, or of data that did not reach its file."""
+        """Return the log lines that indicate a bug, or data that did not reach its file."""
         logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
         return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
 
 
-def _works(view: ClusterView, has_jumped: bool) -> bool:
+def _is_healthy(view: ClusterView, has_jumped: bool) -> bool:
     """Whether a Raft group has no problem, except that a jump of the clocks has made its rehearsal overdue."""
-    return all(has_jumped and one.text.startswith("no restore was rehearsed for") for one in judge(view).problems)
+    return all(has_jumped and problem.text.startswith("no restore was rehearsed for") for problem in judge(view).problems)
 
 
 def _kill_groups(data: Path) -> bool:
@@ -298,5 +311,5 @@ def _kill_groups(data: Path) -> bool:
 def _mirror_at(home: Path) -> Cluster:
     home.mkdir()
     [port] = free_ports(1, 3 * len(GROUPS))
-    node = LocalNode("m1", *(f"127.0.0.1:{port + more}" for more in range(3)))
+    node = LocalNode("m1", *(f"127.0.0.1:{port + offset}" for offset in range(3)))
     return Cluster(home, options=_SESSION_TTL, plan=LocalPlan(home, (node,)), groups=len(GROUPS))

@@ -19,7 +19,7 @@ OWNER = Node(name=b"0", mode=0o40700, parent=2)
 REMOVED = Node(name=b"7-8-f", mode=0o100644, parent=3, removed_from=1)
 
 
-def written(path: Path, *nodes: Node, files: int, directories: int) -> str:
+def write_dump(path: Path, *nodes: Node, files: int, directories: int) -> str:
     writer = dump_frames.FrameWriter()
     header = Header(id="d", volume="v", settings_json='{"store":"file:///x","trash_days":1}', nodes_max=9)
     end = End(batches=1, nodes=files + directories, names=len(nodes) - 1, files=files, directories=directories)
@@ -32,8 +32,8 @@ def written(path: Path, *nodes: Node, files: int, directories: int) -> str:
     return str(path)
 
 
-def test_a_sound_dump_passes(tmp_path: Path) -> None:
-    file = written(tmp_path / "dump", ROOT, TRASH, HOUR, OWNER, REMOVED, files=1, directories=4)
+def test_a_valid_dump_passes_verification(tmp_path: Path) -> None:
+    file = write_dump(tmp_path / "dump", ROOT, TRASH, HOUR, OWNER, REMOVED, files=1, directories=4)
     assert dump_file.describe(file, verify=True)["files"] == 1
 
 
@@ -47,9 +47,9 @@ BAD = {
 
 
 @pytest.mark.parametrize("why", BAD)
-def test_what_a_load_would_refuse_is_found(why: str, tmp_path: Path) -> None:
+def test_verify_rejects_dumps_that_a_load_would_refuse(why: str, tmp_path: Path) -> None:
     nodes, files, directories = BAD[why]
-    file = written(tmp_path / "dump", *nodes, files=files, directories=directories)
+    file = write_dump(tmp_path / "dump", *nodes, files=files, directories=directories)
     assert dump_file.describe(file, verify=False)
     with pytest.raises(ClientError, match=why):
         dump_file.describe(file, verify=True)
@@ -59,10 +59,10 @@ def dump(files: int) -> bytes:
     writer = dump_frames.FrameWriter()
     header = Header(id="d", volume="v")
     out = [writer.start(), writer.frame(dump_frames.HEADER, header.SerializeToString())]
-    nodes = [Node(mode=0o40755), *[Node(name=b"%d" % one, mode=0o100644) for one in range(files)]]
+    nodes = [Node(mode=0o40755), *[Node(name=b"%d" % number, mode=0o100644) for number in range(files)]]
     out += [
-        writer.frame(dump_frames.BATCH, Batch(nodes=nodes[at : at + 100]).SerializeToString())
-        for at in range(0, files + 1, 100)
+        writer.frame(dump_frames.BATCH, Batch(nodes=nodes[offset : offset + 100]).SerializeToString())
+        for offset in range(0, files + 1, 100)
     ]
     end = End(batches=len(out) - 2, nodes=files + 1, names=files, files=files, directories=1)
     return b"".join([*out, writer.frame(dump_frames.END, end.SerializeToString())])
@@ -71,10 +71,10 @@ def dump(files: int) -> bytes:
 def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
     data = dump(files=3)
     assert len(list(dump_frames.frames(io.BytesIO(data).read))) == 3
-    for at in range(len(data)):
+    for offset in range(len(data)):
         with pytest.raises(dump_frames.DumpDamaged):
-            list(dump_frames.frames(io.BytesIO(data[:at]).read))
-        flipped = data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]
+            list(dump_frames.frames(io.BytesIO(data[:offset]).read))
+        flipped = data[:offset] + bytes([data[offset] ^ 1 << offset % 8]) + data[offset + 1 :]
         with pytest.raises(dump_frames.DumpDamaged):
             list(dump_frames.frames(io.BytesIO(flipped).read))
     whole = dump(files=300)
@@ -82,5 +82,5 @@ def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
     head = int.from_bytes(whole[second + 1 : second + 5], "big")
     with pytest.raises(dump_frames.DumpDamaged):
         list(dump_frames.frames(io.BytesIO(whole[:second] + whole[second + 9 + head :]).read))
-    with pytest.raises(dump_frames.DumpDamaged, match="goes on"):
+    with pytest.raises(dump_frames.DumpDamaged, match="trailing data"):
         list(dump_frames.frames(io.BytesIO(data + b"x").read))

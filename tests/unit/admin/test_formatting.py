@@ -1,4 +1,4 @@
-"""A volume is made only where nothing is in its way."""
+"""A volume is only created if its name is free, both in the cluster and in the store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.kit.real.cluster import DURABILITY
 
 
 class Volumes:
-    """The admin calls that making a volume needs."""
+    """A fake of the admin calls that `create_volume` needs."""
 
     def __init__(self, *names: str) -> None:
         self.names = list(names)
@@ -49,16 +49,16 @@ def store(tmp_path: Path) -> str:
 
 
 def put(store: str, volume: str) -> None:
-    opened = open_store(store)
-    opened.put(object_key(volume, 1, 0, 4), [b"data"])
-    opened.close()
+    object_store = open_store(store)
+    object_store.put(object_key(volume, 1, 0, 4), [b"data"])
+    object_store.close()
 
 
 def make(cluster: Volumes, name: str, store: str) -> admin_pb2.Volume:
-    return create_volume(cluster, name, {"store": store})  # type: ignore[arg-type]  # has what it takes
+    return create_volume(cluster, name, {"store": store})  # type: ignore[arg-type]  # a fake client
 
 
-def test_on_an_empty_store_and_beside_other_volumes(store: str) -> None:
+def test_a_volume_can_be_created_on_an_empty_store_and_beside_other_volumes(store: str) -> None:
     cluster = Volumes()
     assert json.loads(make(cluster, "home", store).settings_json) == {"store": store, "durability": DURABILITY}
     put(store, "home")
@@ -66,7 +66,7 @@ def test_on_an_empty_store_and_beside_other_volumes(store: str) -> None:
     assert make(cluster, "home2", store).name == "home2"
 
 
-def test_not_on_what_another_cluster_left(store: str) -> None:
+def test_a_volume_is_not_created_over_another_clusters_objects(store: str) -> None:
     put(store, "home")
     cluster = Volumes("other")
     with pytest.raises(
@@ -79,20 +79,20 @@ def test_not_on_what_another_cluster_left(store: str) -> None:
     assert make(cluster, "home", store).name == "home"
 
 
-def test_a_volume_that_exists_here_is_called_that(store: str, tmp_path: Path) -> None:
+def test_an_existing_volume_is_reported_without_touching_the_store(store: str, tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="volume 'home' exists already; mount it"):
         make(Volumes("home"), "home", store)
     assert not (tmp_path / "objects").exists()
 
 
-def test_a_store_that_does_not_work_comes_first(tmp_path: Path) -> None:
+def test_a_volume_is_not_created_on_a_broken_store(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no directory")
     with pytest.raises(ClientError, match="object store does not work"):
         make(Volumes(), "home", f"file://{tmp_path}/file")
 
 
-def test_a_volume_made_anew_has_a_cache_of_its_own() -> None:
-    first, second = (VolumeSettings.parse(f'{{"store": "s3://b/p", "uuid": "{one}"}}') for one in ("u1", "u2"))
+def test_a_recreated_volume_has_a_different_cache_identity() -> None:
+    first, second = (VolumeSettings.parse(f'{{"store": "s3://b/p", "uuid": "{uuid}"}}') for uuid in ("u1", "u2"))
     assert cache_identity(first, 1) != cache_identity(second, 1)
     old = VolumeSettings.parse('{"store": "s3://b/p"}')
     assert cache_identity(old, 1) != cache_identity(old, 2)

@@ -21,28 +21,28 @@ pytestmark = pytest.mark.needs("other-users")
 
 @pytest.fixture
 def top() -> Iterator[Path]:
-    """`env/lib` has a module, a link to `source`, and links that lead in circles."""
-    if [(one.st_uid, one.st_mode & 0o1022) for one in map(os.stat, ("/", "/tmp"))] != [(0, 0), (0, 0o1022)]:
+    """A tree in which `env/lib` has a module, a symlink to `source`, and symlink loops."""
+    if [(info.st_uid, info.st_mode & 0o1022) for info in map(os.stat, ("/", "/tmp"))] != [(0, 0), (0, 0o1022)]:
         pytest.skip("/ or /tmp has an unusual owner or mode")
     with TemporaryDirectory(dir="/tmp") as name:
-        made = Path(name)
+        root = Path(name)
         for directory in ("env", "env/lib", "source", "unrelated"):
-            (made / directory).mkdir(mode=0o755)
+            (root / directory).mkdir(mode=0o755)
         for file in ("env/lib/module.py", "source/other.py"):
-            (made / file).touch(mode=0o644)
+            (root / file).touch(mode=0o644)
         for link, target in (("linked", "../../source"), ("here", "."), ("loop", "loop")):
-            (made / "env/lib" / link).symlink_to(target)
-        yield made
+            (root / "env/lib" / link).symlink_to(target)
+        yield root
 
 
-def test_what_only_root_can_change_is_accepted(top: Path) -> None:
+def test_an_installation_that_only_root_can_change_is_accepted(top: Path) -> None:
     (top / "unrelated").chmod(0o777)
     assert installation.open_to_others([top / "env/lib", top / "env/missing.zip"]) is None
 
 
 @pytest.mark.parametrize("name", [".", "env", "env/lib", "env/lib/module.py", "source", "source/other.py"])
 @pytest.mark.parametrize("how", ["owner", "group", "others"])
-def test_each_file_and_directory_on_the_way_counts(top: Path, name: str, how: str) -> None:
+def test_any_path_component_that_others_can_change_is_reported(top: Path, name: str, how: str) -> None:
     path = top / name
     if how == "owner":
         os.chown(path, 1000, 0)
@@ -51,7 +51,7 @@ def test_each_file_and_directory_on_the_way_counts(top: Path, name: str, how: st
     assert installation.open_to_others([top / "env/lib"]) == path
 
 
-def test_a_sticky_directory_protects_only_the_names_that_root_has_there(top: Path) -> None:
+def test_a_sticky_directory_protects_only_existing_entries_owned_by_root(top: Path) -> None:
     (top / "env").chmod(0o1777)
     assert installation.open_to_others([top / "env/lib"]) is None
     assert installation.open_to_others([top / "env/missing.zip"]) == top / "env"
@@ -60,7 +60,7 @@ def test_a_sticky_directory_protects_only_the_names_that_root_has_there(top: Pat
     assert installation.open_to_others([link]) == link
 
 
-def test_a_user_cannot_hide_a_directory_behind_a_loop(top: Path) -> None:
+def test_a_symlink_loop_does_not_hide_a_users_directory(top: Path) -> None:
     (top / "env/lib/plugin").symlink_to(top / "unrelated/plugin")
     (top / "unrelated/plugin").symlink_to("plugin")
     os.chown(top / "unrelated", 1000, 0)
@@ -69,7 +69,7 @@ def test_a_user_cannot_hide_a_directory_behind_a_loop(top: Path) -> None:
 
 def test_the_installation_includes_the_interpreter_and_the_libraries() -> None:
     for file in (sys.executable, os.__file__, pytest.__file__, keelfs.__file__):
-        assert any(Path(file).is_relative_to(one) for one in installation.installed_paths()), file
+        assert any(Path(file).is_relative_to(path) for path in installation.installed_paths()), file
 
 
 def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +82,7 @@ def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, m
     assert sorted(os.listdir(top / "unrelated")) == ["mount.fuse.keelfs", "mount.keelfs", "umount.fuse.keelfs"]
 
 
-def test_a_link_with_many_names_is_followed_and_an_endless_one_is_refused(top: Path) -> None:
+def test_a_long_symlink_is_followed_and_an_endless_one_is_refused(top: Path) -> None:
     (top / "unrelated").chmod(0o777)
     (top / "env/lib/far").symlink_to("../lib/" * 200 + "../../unrelated")
     assert installation.open_to_others([top / "env/lib"]) == top / "unrelated"
@@ -91,7 +91,7 @@ def test_a_link_with_many_names_is_followed_and_an_endless_one_is_refused(top: P
         installation.open_to_others([top / "source"])
 
 
-def test_the_lock_of_uv_counts_only_if_a_link_leads_to_it(top: Path) -> None:
+def test_uvs_writable_lock_file_is_ignored_unless_a_symlink_points_to_it(top: Path) -> None:
     (lock := top / "env/.lock").touch()
     lock.chmod(0o666)
     assert installation.open_to_others([top / "env"]) is None
@@ -103,7 +103,7 @@ def test_the_lock_of_uv_counts_only_if_a_link_leads_to_it(top: Path) -> None:
     ("before", "after"),
     [('PRUNEFS = "nfs" # a\n', 'PRUNEFS = "nfs fuse.keelfs" # a\n'), ('#PRUNEFS=""', '#PRUNEFS=""\nPRUNEFS="fuse.keelfs"\n')],
 )
-def test_updatedb_is_told_once(tmp_path: Path, before: str, after: str) -> None:
+def test_hide_from_updatedb_is_idempotent(tmp_path: Path, before: str, after: str) -> None:
     config = tmp_path / "updatedb.conf"
     assert not installation.hide_from_updatedb(config)
     config.write_text(before)
@@ -116,7 +116,7 @@ def test_updatedb_is_told_once(tmp_path: Path, before: str, after: str) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("event", ["configure", "triggered"])
 @pytest.mark.parametrize("before", ['PRUNEFS="nfs"\n', 'PRUNEFS="nfs fuse.keelfs"\n'])
-def test_the_package_tells_updatedb_and_takes_back_only_its_own_change(tmp_path: Path, event: str, before: str) -> None:
+def test_the_deb_package_edits_updatedb_conf_and_reverts_only_its_own_change(tmp_path: Path, event: str, before: str) -> None:
     def run(script: str, argument: str) -> str:
         text = (Path(__file__).parents[3] / "packaging/deb" / script).read_text()
         text = text.replace("/usr/lib/keelfs/bin/python", "$PYTHON").replace("systemd-sysusers", ":")

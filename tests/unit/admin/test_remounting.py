@@ -1,4 +1,4 @@
-"""What `mount -o remount,ro` waits for."""
+"""`mount -o remount,ro` waits until all data is stored."""
 
 from __future__ import annotations
 

@@ -12,9 +12,11 @@ import pytest
 
 @pytest.mark.full
 def test_the_child_of_an_isolated_program_ignores_pythonpath_too(tmp_path: Path) -> None:
-    """The package's programs run with -I. Their children loaded the user's libraries instead of the bundled ones."""
+    """Regression: the package's programs run with -I, but their children loaded the user's libraries instead of the bundled
+    ones.
+    """
     (tmp_path / "typer.py").write_text("raise SystemExit")
     script = "from keelfs.base.background import spawn; spawn(['mount', '--no-such-option'], None)"
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    done = subprocess.run([sys.executable, "-I", "-c", script], env=environment, capture_output=True, text=True, check=False)
-    assert "No such option" in done.stderr
+    process = subprocess.run([sys.executable, "-I", "-c", script], env=environment, capture_output=True, text=True, check=False)
+    assert "No such option" in process.stderr

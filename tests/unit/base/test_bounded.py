@@ -1,21 +1,21 @@
-"""Maps with a limit."""
+"""Maps with a size limit."""
 
 from __future__ import annotations
 
 from keelfs.base.bounded import BoundedMap, Recent
 
 
-def test_the_entry_that_was_put_longest_ago_goes_first() -> None:
-    kept: BoundedMap[str, int] = BoundedMap(2)
-    kept.put("a", 1)
-    kept.put("b", 2)
-    kept.put("a", 3)
-    assert kept["b"] == 2  # reading does not renew it
-    kept.put("c", 4)
-    assert list(kept.items()) == [("a", 3), ("c", 4)]
+def test_bounded_map_evicts_the_least_recently_written_entry() -> None:
+    cache: BoundedMap[str, int] = BoundedMap(2)
+    cache.put("a", 1)
+    cache.put("b", 2)
+    cache.put("a", 3)
+    assert cache["b"] == 2  # reading does not renew it
+    cache.put("c", 4)
+    assert list(cache.items()) == [("a", 3), ("c", 4)]
 
 
-def test_recent_keeps_what_is_used() -> None:
+def test_recent_keeps_the_entries_in_use_and_stays_bounded() -> None:
     recent: Recent[int, str] = Recent(100)
     for n in range(10_000):
         recent.put(n, "x")

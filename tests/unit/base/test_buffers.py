@@ -1,4 +1,4 @@
-"""Copies that release the interpreter lock go through raw addresses, so they must check all that Python would."""
+"""Copies that release the interpreter lock go through raw addresses, so they must make all the checks that Python would."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_target_that_is_short_or_read_only_is_refused(size: int) -> None:
         buffers.copy(memoryview(bytes(size)), memoryview(DATA)[:size])
 
 
-def test_a_view_with_gaps_is_refused() -> None:
+def test_a_non_contiguous_view_is_refused() -> None:
     with pytest.raises(BufferError):
         buffers.copy(buffers.allocate(LARGE_BYTES), memoryview(DATA)[::3])
 
@@ -48,7 +48,7 @@ def test_a_single_part_is_not_copied() -> None:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has the pool")
-def test_freed_buffers_need_no_new_pages() -> None:
+def test_pooled_buffers_are_reused_without_page_faults() -> None:
     script = """
 import resource
 from keelfs.base import buffers

@@ -1,4 +1,4 @@
-"""The alarm."""
+"""The Alarm timer."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from keelfs.base.clock import Alarm
 from tests.kit.client.manual_threads import ManualClock
 
 
-def test_an_alarm_keeps_its_time_unless_it_is_reset_and_is_silent_once_closed() -> None:
+def test_an_alarm_keeps_its_deadline_unless_reset_and_never_fires_once_closed() -> None:
     clock, was_set = ManualClock(), []
     alarm = Alarm(lambda: was_set.append(alarm.is_set), clock)
     alarm.set(2)

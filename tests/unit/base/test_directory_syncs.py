@@ -14,7 +14,9 @@ from keelfs.base.directory_syncs import make_directory
 
 @pytest.mark.parametrize(("number", "is_tolerated"), [(errno.EINVAL, True), (errno.EACCES, True), (errno.EIO, False)])
 @pytest.mark.parametrize("strict", [False, True])
-def test_a_parent_that_cannot_be_synced(tmp_path: Path, number: int, is_tolerated: bool, strict: bool) -> None:
+def test_a_failed_parent_sync_is_tolerated_only_if_harmless_and_not_strict(
+    tmp_path: Path, number: int, is_tolerated: bool, strict: bool
+) -> None:
     with mock.patch.object(os, "fsync", side_effect=OSError(number, "refused")):
         if is_tolerated and not strict:
             make_directory(tmp_path / "a" / "b")

@@ -1,4 +1,4 @@
-"""Coroutines that are started at once behave like tasks when they have to wait."""
+"""Eagerly started coroutines behave like tasks when they have to wait."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_a_coroutine_that_never_waits_gets_no_task() -> None:
 
 
 @pytest.mark.parametrize("turns", [0, 1, 2])
-async def test_several_wait_for_one_future(turns: int) -> None:
+async def test_several_coroutines_can_wait_for_one_future(turns: int) -> None:
     future: asyncio.Future[int] = asyncio.Future()
     tasks = [asyncio.create_task(value_of(future)), waiting_for(future), waiting_for(future)]
     for _ in range(turns):
@@ -88,7 +88,10 @@ async def test_a_shielded_coroutine_outlives_its_caller() -> None:
 
 
 def _uses_of_the_task(*folders: Path) -> list[str]:
-    """Runs ruff with a table of bans of its own: the one in pyproject.toml applies to all folders."""
+    """Return ruff's findings for APIs that need a current task.
+
+    The bans are passed on the command line, because those in pyproject.toml apply to all folders.
+    """
     names = [*(f"asyncio.{name}" for name in NEED_A_TASK), "keelfs.base.events"]
     bans = ", ".join(f'"{name}".msg = "see keelfs/base/eager.py"' for name in names)
     options = ["--isolated", "--no-cache", "--quiet", "--exit-zero", "--select=TID251", "--output-format=concise"]
@@ -98,13 +101,13 @@ def _uses_of_the_task(*folders: Path) -> list[str]:
 
 
 @pytest.mark.full
-def test_operations_do_not_depend_on_their_task() -> None:
-    """A line that no operation reaches is exempt with `noqa: TID251` and the reason."""
+def test_file_system_operations_do_not_need_a_current_task() -> None:
+    """A line that no operation reaches can be exempted with `noqa: TID251` and a reason."""
     top = Path(keelfs.__file__).parent
     assert _uses_of_the_task(*((top / name).resolve(strict=True) for name in RUN_OPERATIONS)) == []
 
 
-def test_a_use_of_the_task_is_found_under_any_name(tmp_path: Path) -> None:
+def test_the_lint_for_task_apis_sees_through_import_aliases(tmp_path: Path) -> None:
     (tmp_path / "operation.py").write_text("import asyncio as aio\nfrom asyncio import wait_for\naio.timeout(1)\n")
     assert len(_uses_of_the_task(tmp_path)) == 2
 

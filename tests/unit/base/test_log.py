@@ -13,7 +13,7 @@ import structlog
 from keelfs.base.log import get_logger
 from tests.kit.logs import capture_logs
 
-TALKS = """
+LOGGING_SCRIPT = """
 import logging
 from keelfs.base.log import configure_logs, get_logger
 configure_logs("info", "console")
@@ -25,20 +25,22 @@ print("alive")
 
 
 @pytest.mark.full
-def test_a_log_that_cannot_be_written_ends_nothing() -> None:
+def test_logging_to_a_full_disk_does_not_kill_the_process() -> None:
     with open("/dev/full", "w") as full:
-        done = subprocess.run([sys.executable, "-c", TALKS], stdout=subprocess.PIPE, stderr=full, text=True, check=False)
-    assert done.stdout == "alive\n"
+        process = subprocess.run(
+            [sys.executable, "-c", LOGGING_SCRIPT], stdout=subprocess.PIPE, stderr=full, text=True, check=False
+        )
+    assert process.stdout == "alive\n"
 
 
 @pytest.mark.full
-def test_a_log_whose_reader_is_gone_ends_nothing() -> None:
+def test_logging_to_a_broken_pipe_does_not_kill_the_process() -> None:
     with subprocess.Popen(["true"], stdin=subprocess.PIPE) as reader:
         reader.wait()
-        done = subprocess.run(
-            [sys.executable, "-c", TALKS], stdout=subprocess.PIPE, stderr=reader.stdin, text=True, check=False
+        process = subprocess.run(
+            [sys.executable, "-c", LOGGING_SCRIPT], stdout=subprocess.PIPE, stderr=reader.stdin, text=True, check=False
         )
-    assert done.stdout == "alive\n"
+    assert process.stdout == "alive\n"
 
 
 def _stderr_of(setup: str) -> str:
@@ -51,9 +53,9 @@ log.debug("hidden")
 log.warning("%d%% full", 99, disk="sda")
 print("structlog" in sys.modules)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout == f"{'configure_logs' in setup}\n"
-    return done.stderr
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert process.stdout == f"{'configure_logs' in setup}\n"
+    return process.stderr
 
 
 @pytest.mark.full
@@ -76,15 +78,15 @@ def test_a_program_may_use_the_generic_wrapper_of_structlog() -> None:
     assert records == [{"event": "99% full", "disk": "sda", "log_level": "warning"}]
 
 
-def test_json_lines() -> None:
+def test_the_json_log_format_has_the_event_and_level() -> None:
     record = json.loads(_stderr_of("configure_logs('info', 'json')"))
     assert (record["event"], record["level"]) == ("99% full", "warning")
 
 
-def test_a_test_does_not_capture_what_the_thread_of_an_earlier_one_logs() -> None:
+def test_capture_logs_ignores_threads_of_earlier_tests() -> None:
     with ThreadPoolExecutor(1) as earlier:
         earlier.submit(bool).result()
         with capture_logs() as records:
             earlier.submit(get_logger("keelfs.test").debug, "no node accepts the session").result()
             get_logger("keelfs.test").debug("own")
-    assert [one["event"] for one in records] == ["own"]
+    assert [record["event"] for record in records] == ["own"]

@@ -22,17 +22,17 @@ def test_a_name_is_looked_up_once_and_cannot_control_the_terminal(monkeypatch: p
     assert [names.name(7), names.name(7)] == ["eve\\x1b"] * 2
 
 
-def test_a_service_that_hangs_costs_one_wait_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, over = list[int](), threading.Event()
+def test_a_hanging_name_service_costs_only_one_wait_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookups, release = list[int](), threading.Event()
 
     def hang(number: int) -> None:
-        asked.append(number)
-        over.wait()
+        lookups.append(number)
+        release.wait()
         raise KeyError(number)
 
     monkeypatch.setattr("pwd.getpwuid", hang)
     names = OwnerNames("user", wait_s=0.01)
-    shown = [names.name(number) for number in range(1000)]
-    over.set()
-    assert shown == [str(number) for number in range(1000)]
-    assert len(asked) <= 1
+    results = [names.name(number) for number in range(1000)]
+    release.set()
+    assert results == [str(number) for number in range(1000)]
+    assert len(lookups) <= 1

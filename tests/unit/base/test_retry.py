@@ -24,14 +24,14 @@ def test_delays_grow_up_to_the_cap_and_start_again_after_a_reset(policy: RetryPo
         backoff.reset()
 
 
-def test_endless_failures_do_not_overflow() -> None:
+def test_the_delay_does_not_overflow_after_many_failures() -> None:
     assert RetryPolicy(1, 5).delay_s(10**9) == 5
 
 
-def test_jitter_only_shortens_and_follows_the_seed() -> None:
-    one, other = (Backoff(RetryPolicy(4, 4, jitter=0.25), rng=random.Random(7)) for _ in range(2))
-    delays_s = [one.next() for _ in range(200)]
-    assert delays_s == [other.next() for _ in range(200)]
+def test_jitter_only_shortens_delays_and_is_reproducible() -> None:
+    first, second = (Backoff(RetryPolicy(4, 4, jitter=0.25), rng=random.Random(7)) for _ in range(2))
+    delays_s = [first.next() for _ in range(200)]
+    assert delays_s == [second.next() for _ in range(200)]
     assert 3 <= min(delays_s) < 3.1 < 3.9 < max(delays_s) <= 4
 
 

@@ -1,4 +1,4 @@
-"""The directory of `--resume`: only finished steps count, and only for the same task and user."""
+"""The directory of `--resume`: only finished steps are reused, and only for the same task and user."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def result_in(parent: Path, new: object, task: object = "task") -> list[object]:
         return list(steps.once("step", lambda: [new]))
 
 
-def test_a_finished_step_counts_until_the_command_has_finished(tmp_path: Path) -> None:
+def test_a_finished_step_is_reused_until_the_command_has_finished(tmp_path: Path) -> None:
     assert result_in(tmp_path, "end") == result_in(tmp_path, 2) == ["end"]
     (tmp_path / "other").touch()
     with saved_steps(tmp_path, "task", print) as steps:
@@ -40,13 +40,13 @@ def test_an_interrupted_step_starts_over_without_its_files(tmp_path: Path) -> No
     assert result_in(tmp_path, 2) == [2]
 
 
-def test_what_an_interrupted_cleanup_has_left_is_not_used(tmp_path: Path) -> None:
+def test_leftovers_of_an_interrupted_cleanup_are_not_reused(tmp_path: Path) -> None:
     result_in(tmp_path, 1)
     (tmp_path / FOLDER / "task").unlink()
     assert result_in(tmp_path, 2, "another") == [2]
 
 
-def test_another_task_and_a_second_command_are_refused(tmp_path: Path) -> None:
+def test_a_different_task_and_a_concurrent_command_are_refused(tmp_path: Path) -> None:
     with saved_steps(tmp_path, "task", print), pytest.raises(ClientError, match="wait until it has ended"):
         result_in(tmp_path, 1)
     with pytest.raises(ClientError, match="belongs to another"):
@@ -61,7 +61,7 @@ def test_a_directory_that_others_can_write_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("left", [b"", b"1\n", b"\xff\nend\n"])
-def test_a_damaged_step_is_no_result(tmp_path: Path, left: bytes) -> None:
+def test_a_damaged_step_file_is_an_error(tmp_path: Path, left: bytes) -> None:
     result_in(tmp_path, 1)
     (tmp_path / FOLDER / "step").write_bytes(left)
     with pytest.raises(ClientError, match="is damaged"):

@@ -13,7 +13,7 @@ async def _fail() -> None:
     raise ValueError("boom")
 
 
-async def test_a_failure_is_logged_and_ends_no_other_task(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failure_is_logged_and_cancels_no_other_task(caplog: pytest.LogCaptureFixture) -> None:
     tasks = BackgroundTasks()
     other = tasks.start(asyncio.Event().wait())
     await asyncio.wait([tasks.start(_fail(), "the chore")])
@@ -68,22 +68,22 @@ async def test_cancelling_a_wait_cancels_no_task() -> None:
     await tasks.close()
 
 
-async def test_a_task_that_has_ended_does_not_keep_the_next_from_starting() -> None:
-    tasks, seen = BackgroundTasks(), []
+async def test_a_finished_task_does_not_count_as_busy() -> None:
+    tasks, busy_states = BackgroundTasks(), []
 
     async def work() -> None:
-        seen.append(tasks.is_busy)
-        asyncio.get_running_loop().call_soon(lambda: seen.append(tasks.is_busy))  # before the task is removed
+        busy_states.append(tasks.is_busy)
+        asyncio.get_running_loop().call_soon(lambda: busy_states.append(tasks.is_busy))  # before the task is removed
 
     await tasks.start(work())
-    assert seen == [True, False]
+    assert busy_states == [True, False]
 
 
-async def test_the_first_error_of_work_that_runs_together_ends_the_rest() -> None:
-    never: asyncio.Future[None] = asyncio.Future()
+async def test_run_together_cancels_the_rest_on_the_first_error() -> None:
+    unresolved: asyncio.Future[None] = asyncio.Future()
     with pytest.raises(ValueError, match="boom"):
-        await run_together([asyncio.wait_for(never, None), _fail()])
-    assert never.cancelled()
+        await run_together([asyncio.wait_for(unresolved, None), _fail()])
+    assert unresolved.cancelled()
 
 
 async def test_a_shared_task_frees_its_key_however_it_ends(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""The IDs that a process in a user namespace gives the servers."""
+"""The IDs that a process in a user namespace sends to the servers."""
 
 from __future__ import annotations
 

@@ -18,8 +18,8 @@ from tests.kit.waiting import DEADLINE_S, until
 
 
 @contextlib.contextmanager
-def running(most: int) -> Iterator[Workers]:
-    workers = Workers("tested", most)
+def running(threads_max: int) -> Iterator[Workers]:
+    workers = Workers("tested", threads_max)
     try:
         yield workers
     finally:
@@ -27,7 +27,7 @@ def running(most: int) -> Iterator[Workers]:
         workers.join()
 
 
-async def test_results_and_errors_come_back() -> None:
+async def test_workers_return_results_and_raise_errors() -> None:
     with running(1) as workers:
         workers.send(int, "only logged")
         with pytest.raises(ValueError, match="raised"):
@@ -38,7 +38,7 @@ async def test_results_and_errors_come_back() -> None:
 
 
 @pytest.mark.parametrize("kind", [StopIteration, BaseException])
-async def test_no_kind_of_error_loses_a_thread_or_the_results_of_other_calls(kind: type[BaseException]) -> None:
+async def test_unusual_exceptions_do_not_kill_a_worker_thread(kind: type[BaseException]) -> None:
     def fail() -> None:
         raise kind
 
@@ -48,15 +48,15 @@ async def test_no_kind_of_error_loses_a_thread_or_the_results_of_other_calls(kin
     assert (type(failing.exception().__cause__), other.result()) == (kind, 7)
 
 
-def test_a_call_may_outlive_its_loop_and_leaves_no_descriptor() -> None:
+def test_a_call_may_outlive_its_loop_and_leaks_no_descriptor() -> None:
     async def begin() -> None:
-        workers.run(lambda: (gate.wait(), made.append("late")))
+        workers.run(lambda: (gate.wait(), calls.append("late")))
 
-    gate, made, before = threading.Event(), [], set(os.listdir("/proc/self/fd"))
+    gate, calls, before = threading.Event(), [], set(os.listdir("/proc/self/fd"))
     with running(1) as workers:
         asyncio.run(begin())
         gate.set()
-    assert made == ["late"]
+    assert calls == ["late"]
     assert not [fd for fd in set(os.listdir("/proc/self/fd")) - before if "eventfd" in os.path.realpath(f"/proc/self/fd/{fd}")]
 
 
@@ -72,27 +72,27 @@ async def test_calls_run_in_parallel_up_to_the_limit() -> None:
         assert len(set(await asyncio.gather(*(workers.run(meet) for _ in range(9))))) == 3
 
 
-async def test_a_cancelled_call_is_skipped_and_the_others_end_before_the_threads() -> None:
-    gate, made = threading.Event(), []
+async def test_close_runs_the_queued_calls_but_skips_cancelled_ones() -> None:
+    gate, calls = threading.Event(), []
     with running(1) as workers:
         workers.send(gate.wait)
-        workers.run(made.append, "cancelled").cancel()
-        workers.send(made.append, "queued")
+        workers.run(calls.append, "cancelled").cancel()
+        workers.send(calls.append, "queued")
         workers.close()
         gate.set()
-    assert made == ["queued"]
+    assert calls == ["queued"]
 
 
 async def test_an_idle_thread_keeps_no_buffer() -> None:
     with running(1) as workers:
         view = memoryview(b"data")
-        kept = weakref.ref(view)
+        reference = weakref.ref(view)
         await workers.run(lambda data: data, view)
         del view
-        await until(lambda: kept() is None)
+        await until(lambda: reference() is None)
 
 
-async def test_without_any_thread_the_caller_makes_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_runs_inline_if_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -101,6 +101,6 @@ async def test_without_any_thread_the_caller_makes_the_call(monkeypatch: pytest.
         assert await workers.run(threading.get_ident) == threading.get_ident()
 
 
-def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
+def test_a_hanging_thread_does_not_prevent_process_exit() -> None:
     script = "import threading; from keelfs.base.workers import Workers; Workers('hung', 1).send(threading.Event().wait)"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=DEADLINE_S)

@@ -1,4 +1,4 @@
-"""The benchmarks of Raft groups and of many volumes, at a small size. Their goals need an idle machine."""
+"""The benchmarks of Raft groups and of many volumes, at a small size. Speed is not checked, as that needs an idle machine."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def test_changes_cause_no_messages_between_groups(tmp_path: Path) -> None:
     [run] = runs[Case(2)]
     assert run.messages + run.idle_messages > 0, "the polls for the catalog"
     assert run.messages - run.idle_messages < run.changes / 2
-    assert not any(one.messages for one in runs[Case(1)])
+    assert not any(single_group_run.messages for single_group_run in runs[Case(1)])
 
 
 def test_every_row_of_the_volumes_table_is_measured(tmp_path: Path) -> None:
-    found = volumes.measure(tmp_path, 2, 250, 1, 1)
-    print(volumes.table({2: found}))
-    assert all(seconds > 0 for seconds in found.values())
+    timings = volumes.measure(tmp_path, 2, 250, 1, 1)
+    print(volumes.table({2: timings}))
+    assert all(seconds > 0 for seconds in timings.values())

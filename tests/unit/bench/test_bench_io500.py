@@ -26,17 +26,17 @@ def run_phase(pattern: Pattern, phase: str, root: Path) -> None:
         run_jobs()
 
 
-def test_a_rank_uses_only_what_the_other_mount_wrote() -> None:
+def test_a_rank_uses_only_files_that_the_other_mount_wrote() -> None:
     def parts(pattern: Pattern, phase: str, *mounts: str) -> set[tuple[object, ...]]:
         work = jobs(pattern, phase, [*map(Path, mounts)])
-        return {(job.directory, job.stem, *(one for one in job.options if one.startswith("offset"))) for job in work}
+        return {(job.directory, job.stem, *(option for option in job.options if option.startswith("offset"))) for job in work}
 
     for pattern in PATTERNS:
         for phase in pattern.phases[1:]:
             assert parts(pattern, phase, "b", "a") == parts(pattern, pattern.phases[0], "a", "b")
 
 
-def test_of_two_epochs_only_the_sum_counts() -> None:
+def test_two_read_epochs_are_scored_by_their_sum() -> None:
     def rounds(*seconds: float) -> list[dict[str, Sample]]:
         return [{phase: Sample(time, 0, 0) for phase, time in zip(LARGE.phases, seconds, strict=True)}]
 
@@ -71,7 +71,7 @@ def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: P
 def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
     emulators.install()
     options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={tmp_path}", f"--minio={emulators.PREFIX}/bin/minio"
-    done = subprocess.run([sys.executable, "-m", "bench.io500", *options], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert all(f"| {pattern.title}: {phase} |" in done.stdout for pattern in PATTERNS for phase in pattern.phases)
+    process = subprocess.run([sys.executable, "-m", "bench.io500", *options], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    assert all(f"| {pattern.title}: {phase} |" in process.stdout for pattern in PATTERNS for phase in pattern.phases)
     assert not list(tmp_path.glob("io500-*"))

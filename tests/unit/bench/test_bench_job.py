@@ -55,8 +55,8 @@ def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
     emulators.install()
     command = [sys.executable, "-m", "bench.job", "--systems=keelfs,simulated", "--mounts=2", "--steps=1", "--pause=0"]
     command += [f"--home={tmp_path}", f"--chart={tmp_path}/job.svg", f"--minio={emulators.PREFIX}/bin/minio"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert all(done.stdout.count(f"| {phase} | 2 |") == 2 for phase in PHASES)
-    assert all(f"| failover | 2 {kind} |" in done.stdout for kind in ("real", "simulated"))
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    assert all(process.stdout.count(f"| {phase} | 2 |") == 2 for phase in PHASES)
+    assert all(f"| failover | 2 {kind} |" in process.stdout for kind in ("real", "simulated"))
     assert [path.name for path in tmp_path.iterdir()] == ["job.svg"]

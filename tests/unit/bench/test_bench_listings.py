@@ -8,5 +8,5 @@ from bench import listings
 
 
 @pytest.mark.full
-def test_a_tiny_run_checks_its_pages() -> None:
+def test_a_tiny_run_of_the_listings_benchmark_succeeds() -> None:
     assert listings.main(["--keys=4000", "--rounds=2"]) == 0

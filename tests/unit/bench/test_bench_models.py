@@ -31,7 +31,7 @@ from tests.kit.real import programs
         (Figure("lock", "s/GB", 0.3, goal=0.25), "| lock | 0.3 s/GB |  |  | ≤ 0.25 | **no** |"),
     ],
 )
-def test_a_figure_is_judged_in_the_direction_of_its_unit(figure, row):
+def test_the_unit_of_a_figure_decides_whether_higher_is_better(figure, row):
     assert table([figure]).endswith(row)
 
 
@@ -67,27 +67,29 @@ def test_readers_notice_wrong_bytes(tmp_path):
 
 
 def tiny_run(home, *parts):
-    """Its output. MinIO comes from the cache of the Kubernetes tests."""
+    """Run `parts` at a tiny scale, and return the output. MinIO comes from the cache of the Kubernetes tests."""
     require(*programs.NEEDS)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--juicefs=none", "--mounts=2", "--scale=0.02"]
-    done = subprocess.run([sys.executable, "-m", "bench.models", *parts, *options], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(
+        [sys.executable, "-m", "bench.models", *parts, *options], capture_output=True, text=True, check=False
+    )
+    assert process.returncode == 0, process.stderr
     assert not list(home.iterdir())
-    return done.stdout
+    return process.stdout
 
 
 @pytest.mark.needs("fuse")
 @pytest.mark.full
-def test_the_link_delays_limits_and_counts(home):
-    """Only lower bounds, which a busy machine cannot break."""
-    said = tiny_run(home, "group", "--link-mbit=100")
-    assert int(re.search(r"round trip (\d+) ms", said)[1]) >= 25
-    assert float(re.search(r"([\d.]+) MB/s, without a group", said)[1]) <= 13
-    assert float(re.search(r"the store sent, without a group .* the model \| ([\d.]+)", said)[1]) >= 2
+def test_the_emulated_link_adds_latency_limits_bandwidth_and_counts_bytes(home):
+    """This checks only bounds that a busy machine cannot violate."""
+    output = tiny_run(home, "group", "--link-mbit=100")
+    assert int(re.search(r"round trip (\d+) ms", output)[1]) >= 25
+    assert float(re.search(r"([\d.]+) MB/s, without a group", output)[1]) <= 13
+    assert float(re.search(r"the store sent, without a group .* the model \| ([\d.]+)", output)[1]) >= 2
 
 
 @pytest.mark.needs("fuse")
 @pytest.mark.full
-def test_every_part_runs(home):
+def test_every_part_of_the_models_benchmark_runs(home):
     assert "encrypted write" in tiny_run(home)

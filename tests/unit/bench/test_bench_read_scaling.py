@@ -1,4 +1,4 @@
-"""The benchmark of lookups on several nodes. Its goals need an idle machine: `python -m bench.read_scaling` checks those."""
+"""The benchmark of lookups on several nodes. To check its speed, run `python -m bench.read_scaling` on an idle machine."""
 
 from __future__ import annotations
 

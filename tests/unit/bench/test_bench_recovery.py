@@ -1,4 +1,4 @@
-"""The drill notices what a restore must not do."""
+"""The restore drill detects files that were restored incorrectly."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def write(top: Path, **numbers: int) -> None:
 
 
 @pytest.mark.parametrize("head", [1, 2])
-def test_a_prefix_of_the_files_passes(home: Path, head: int) -> None:
+def test_the_drill_accepts_a_prefix_of_the_written_files(home: Path, head: int) -> None:
     write(home, **{"0": 0, "1": 1, "head": head, ".draft": 2})
     assert drill.compare_files("tenant", home, range(3)) == 2
 
@@ -30,7 +30,7 @@ def test_a_prefix_of_the_files_passes(home: Path, head: int) -> None:
     [{"0": 0, "2": 2, "head": 2}, {"0": 0, "1": 0, "head": 1}, {"0": 0, "1": 1, "head": 0}, {"0": 0, "head": 0}],
     ids=["gap", "contents", "old head", "too few"],
 )
-def test_anything_else_is_an_error(home: Path, numbers: dict[str, int]) -> None:
+def test_the_drill_rejects_missing_wrong_or_stale_files(home: Path, numbers: dict[str, int]) -> None:
     write(home, **numbers)
     with pytest.raises(BenchError):
         drill.compare_files("tenant", home, range(2, 4))

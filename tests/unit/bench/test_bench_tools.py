@@ -1,4 +1,4 @@
-"""What the benchmarks measure with: the S3 server and the CPU clock."""
+"""The tools of the benchmarks: the S3 server and the CPU clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def use_store(port):
         for key in ("a/1", "a/2", "b/1"):
             store.put(key, [b"0123456789"])
         assert (store.get("a/1", 2, 3), store.get("a/1", 8), store.size("a/1")) == (b"234", b"89", 10)
-        assert [found.key for found in store.list("a/")] == ["a/1", "a/2"]
+        assert [info.key for info in store.list("a/")] == ["a/1", "a/2"]
         store.delete(["a/1", "a/2"])
         with pytest.raises(ObjectMissing):
             store.get("a/1")

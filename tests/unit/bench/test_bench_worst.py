@@ -16,7 +16,7 @@ from keelfs.core.lock import locks
 
 
 def test_every_operation_and_admin_call_has_a_row_or_a_reason():
-    assert sorted(names()) == sorted([*WORST, *[name for its in WITHOUT_ROW.values() for name in its]])
+    assert sorted(names()) == sorted([*WORST, *[name for group in WITHOUT_ROW.values() for name in group]])
 
 
 @pytest.mark.full
@@ -30,4 +30,4 @@ def test_a_small_trial_measures_every_row_and_checks_the_volume(tmp_path):
     ):
         steps = dict(measure(inputs))
     assert len(steps) == len(set(WORST.values()))
-    assert all(0 < one.unpaused_s <= one.longest_s for one in steps.values())
+    assert all(0 < step.unpaused_s <= step.longest_s for step in steps.values())

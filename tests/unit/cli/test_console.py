@@ -18,7 +18,8 @@ from keelfs.base import console, terminal, wording
 from keelfs.base.log import configure_logs, get_logger
 from keelfs.tls.certificates import make_ca
 
-#: Sets the window's title, clears the screen, changes the direction, is no UTF-8, and is markup, an emoji and a format to rich.
+#: This text sets the window title, clears the screen, reverses the text direction, and is invalid UTF-8. It also contains
+#: rich's markup, an emoji code and a format field.
 HOSTILE = "a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r\n[red][/] :smile: {task}"
 SAFE = r"a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r"
 
@@ -35,13 +36,13 @@ SAFE = r"a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r"
     ],
     ids=("fail", "say", "show", "fields", "table", "title"),
 )
-def test_people_see_escapes(write: object, capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_are_escaped_in_all_text_output(write: object, capsys: pytest.CaptureFixture[str]) -> None:
     assert callable(write)
     write()
-    said = "".join(capsys.readouterr())
-    assert SAFE in said
-    assert "[red][/] :smile: {task}" in said
-    assert not set(said) & set("\x1b\x07\r\u202e\udcff")
+    output = "".join(capsys.readouterr())
+    assert SAFE in output
+    assert "[red][/] :smile: {task}" in output
+    assert not set(output) & set("\x1b\x07\r\u202e\udcff")
 
 
 def test_a_table_in_a_pipe_is_not_wrapped(capsys: pytest.CaptureFixture[str]) -> None:
@@ -55,35 +56,35 @@ def test_a_duration_has_at_least_two_digits() -> None:
     assert list(map(wording.duration_text, seconds)) == expected
 
 
-def test_a_command_can_be_pasted() -> None:
+def test_a_suggested_command_is_quoted_for_the_shell() -> None:
     assert console.command("umount", Path("/mnt/my files")) == "keelfs umount '/mnt/my files'"
 
 
-def test_progress_takes_any_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(terminal, "err", Console(file=(shown := io.StringIO()), force_terminal=True, width=1000))
+def test_a_progress_title_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(terminal, "err", Console(file=(screen := io.StringIO()), force_terminal=True, width=1000))
     with terminal.progress(HOSTILE, 1):
-        assert SAFE in shown.getvalue()
+        assert SAFE in screen.getvalue()
 
 
 def test_json_keeps_every_byte(capsys: pytest.CaptureFixture[str]) -> None:
     name = os.fsencode(HOSTILE.replace("\udcff", "")) + b"\xff"
     console.emit_json({"name": name})
-    said = capsys.readouterr().out
-    assert "\x1b" not in said
-    assert os.fsencode(json.loads(said)["name"]) == name
+    output = capsys.readouterr().out
+    assert "\x1b" not in output
+    assert os.fsencode(json.loads(output)["name"]) == name
 
 
-def test_logs_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_console_logs_escape_control_characters(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     configure_logs("info", "console")
     try:
         raise ValueError(HOSTILE)
     except ValueError:
         get_logger("test").exception(HOSTILE, client="\x1b[2J")
-    said = capsys.readouterr().err
-    assert said.count(SAFE) == 2
-    assert r"client=\x1b[2J" in said
-    assert not set(said) & set("\x1b\x07\r\u202e")
+    output = capsys.readouterr().err
+    assert output.count(SAFE) == 2
+    assert r"client=\x1b[2J" in output
+    assert not set(output) & set("\x1b\x07\r\u202e")
 
 
 @pytest.mark.parametrize(
@@ -97,30 +98,30 @@ def test_logs_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest
         (-(2**63), "-292277022657-01-27 08:29:52"),
     ],
 )
-def test_any_time_that_a_file_can_have_is_a_date(seconds: int, shown: str) -> None:
+def test_every_possible_timestamp_is_formatted_as_a_date(seconds: int, shown: str) -> None:
     assert wording.time_text(seconds * 10**9 + 5) == f"{shown}.000000005 UTC"
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_output_that_finds_no_room_is_said_to(options: tuple[str, ...], tmp_path: Path) -> None:
+def test_a_full_disk_on_stdout_is_reported(options: tuple[str, ...], tmp_path: Path) -> None:
     make_ca(tmp_path)
     command = (sys.executable, "-m", "keelfs", "cluster", "certs", "show", str(tmp_path), *options)
     with open("/dev/full", "w") as full:
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-        assert done.returncode == 1
-        assert "cannot write the output: [Errno 28] No space left on device; free some space" in done.stderr
-        assert len(done.stderr.splitlines()) == 1
+        process = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+        assert process.returncode == 1
+        assert "cannot write the output: [Errno 28] No space left on device; free some space" in process.stderr
+        assert len(process.stderr.splitlines()) == 1
         assert subprocess.run(command, stdout=subprocess.DEVNULL, stderr=full, check=False).returncode == 0
 
 
-class Full(io.StringIO):
+class FullStream(io.StringIO):
     def write(self, text: str) -> int:
         raise OSError(errno.ENOSPC, "no space left on device")
 
 
-def test_words_that_find_no_room_stop_nothing(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(sys, "stderr", Full())
+def test_a_full_disk_on_stderr_is_ignored(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(sys, "stderr", FullStream())
     console.say("a node has ended")
     console.fail("it failed")
     monkeypatch.undo()
@@ -129,10 +130,10 @@ def test_words_that_find_no_room_stop_nothing(monkeypatch: pytest.MonkeyPatch, c
 
 
 def test_a_terminal_shows_the_progress_of_an_unknown_total(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(terminal, "err", Console(file=(shown := io.StringIO()), force_terminal=True, width=100))
+    monkeypatch.setattr(terminal, "err", Console(file=(screen := io.StringIO()), force_terminal=True, width=100))
     with terminal.progress("comparing keys", None) as update:  # as in `keelfs cluster verify`
         update(completed=7)
-    assert "7/?" in shown.getvalue()
+    assert "7/?" in screen.getvalue()
 
 
 @pytest.mark.parametrize("count", [1, 501])
@@ -140,12 +141,12 @@ def test_a_table_breaks_no_value_at_80_columns(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(
         terminal,
         "out",
-        Console(file=(shown := io.StringIO()), force_terminal=True, width=80, height=24, color_system=None, soft_wrap=True),
+        Console(file=(screen := io.StringIO()), force_terminal=True, width=80, height=24, color_system=None, soft_wrap=True),
     )
     store, when = "s3://lab-data/" + "x" * 50, "2026-12-30 17:45:00 UTC"
     rows = [("main", store, "1.5 GiB", when, "does not answer"), ("b", "-", "0 B", "", "")]
     console.emit_table("", ("name", "store", "used", "created", "note"), rows * count)
-    assert shown.getvalue().splitlines()[:4] == [
+    assert screen.getvalue().splitlines()[:4] == [
         f"name  {'store':64}  used",
         f"main  {store}  1.5 GiB",
         f"    created: {when}  note: does not answer",

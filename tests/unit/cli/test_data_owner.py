@@ -20,7 +20,7 @@ from keelfs.admin.mirror import mirroring
 from keelfs.base import link_guard
 from keelfs.base.background import start_in_background
 from keelfs.base.errors import ClientError
-from keelfs.cli.data_owner import kept_for_owner
+from keelfs.cli.data_owner import preserving_owner
 from keelfs.cli.main import make_app
 from tests.own_mounts import enter_namespace
 
@@ -31,9 +31,9 @@ USER, GROUP = 4321, 4322
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    (made := tmp_path / "service").mkdir()
-    os.chown(made, USER, GROUP)
-    return made
+    (directory := tmp_path / "service").mkdir()
+    os.chown(directory, USER, GROUP)
+    return directory
 
 
 @contextlib.contextmanager
@@ -56,7 +56,7 @@ def in_own_thread(test: Callable[..., None]) -> Callable[..., None]:
 
 
 def owners(directory: Path) -> set[tuple[int, int]]:
-    return {(one.lstat().st_uid, one.lstat().st_gid) for one in (directory, *directory.rglob("*"))}
+    return {(path.lstat().st_uid, path.lstat().st_gid) for path in (directory, *directory.rglob("*"))}
 
 
 @in_own_thread
@@ -72,9 +72,9 @@ def test_offline_commands_leave_nothing_that_belongs_to_root(home: Path) -> None
 
 
 @in_own_thread
-def test_that_holds_if_the_command_fails_or_replaces_the_directory(home: Path) -> None:
+def test_ownership_is_kept_if_a_command_replaces_the_directory_and_fails(home: Path) -> None:
     def replace_and_fail() -> None:
-        with kept_for_owner(home):
+        with preserving_owner(home):
             link_guard.move_aside(home, home.with_name("old"))
             (home / "state").mkdir(parents=True)
             raise KeyboardInterrupt
@@ -85,11 +85,11 @@ def test_that_holds_if_the_command_fails_or_replaces_the_directory(home: Path) -
 
 
 @in_own_thread
-def test_the_owner_gets_no_older_file_and_nothing_through_links(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_roots_older_files_and_link_targets_are_not_chowned(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (secrets := home.with_name("secrets")).mkdir()
     for file in (secrets / "one", secrets / "two", home / "older"):
         file.touch()
-    with outsider() as outside, kept_for_owner(home):
+    with outsider() as outside, preserving_owner(home):
         (home / "directory").symlink_to(secrets)
         (home / "file").symlink_to(secrets / "one")
         outside(os.link, secrets / "two", home / "name")
@@ -98,10 +98,10 @@ def test_the_owner_gets_no_older_file_and_nothing_through_links(home: Path, caps
 
 
 @in_own_thread
-def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> None:
+def test_roots_older_file_is_not_chowned_if_renamed_during_the_command(home: Path) -> None:
     (secret := home / "secret").touch()
     os.utime(secret, (0, 0))
-    with kept_for_owner(home):
+    with preserving_owner(home):
         renamed = secret.rename(home / "new")
     assert owners(renamed) == {(0, 0)}
 
@@ -109,8 +109,8 @@ def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> No
 @pytest.mark.parametrize("uid", [0, USER])
 @pytest.mark.parametrize(("name", "target"), [("node.json", "admin.key"), ("state/keelfs.lock", "admin.key"), ("wal", ".")])
 @in_own_thread
-def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, target: str, uid: int) -> None:
-    """A failed `cluster init` restored node.json from the link's target, and gave that copy to the owner."""
+def test_root_does_not_follow_symlinks_in_the_owners_directory(home: Path, name: str, target: str, uid: int) -> None:
+    """Regression: a failed `cluster init` restored node.json from the link's target, and gave that copy to the owner."""
     home.with_name("admin.key").write_text("secret")
     (home / "identity.json").write_text("damaged")
     (link := home / name).parent.mkdir(exist_ok=True)
@@ -124,12 +124,12 @@ def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, tar
 
 @pytest.mark.parametrize("data", ["link", "link/new", "."])
 @in_own_thread
-def test_nor_a_users_link_to_or_in_a_directory_of_root(tmp_path: Path, data: str) -> None:
+def test_root_does_not_follow_a_users_symlink_in_a_directory_owned_by_root(tmp_path: Path, data: str) -> None:
     tmp_path.chmod(0o777)
     (tmp_path / "private").mkdir()
     (tmp_path / "link").symlink_to("private")
     os.lchown(tmp_path / "link", USER, GROUP)
-    with pytest.raises(ClientError, match="is a symbolic link"), kept_for_owner(tmp_path / data):
+    with pytest.raises(ClientError, match="is a symbolic link"), preserving_owner(tmp_path / data):
         pass
 
 
@@ -148,7 +148,7 @@ def test_a_link_that_appears_after_the_check_is_not_copied(home: Path, monkeypat
 @pytest.mark.parametrize("data", ["{home}/a/n1", "a/n1", "{home}-link/a/n1"])
 @pytest.mark.parametrize("replaced", ["a/n1/state/file", "a/n1/state", "a/n1", "a"])
 @in_own_thread
-def test_root_follows_no_link_that_is_planted_after_the_command_has_begun(
+def test_root_does_not_follow_a_symlink_planted_during_the_command(
     home: Path, data: str, replaced: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for top in (home, private := home.with_name("private")):
@@ -157,20 +157,20 @@ def test_root_follows_no_link_that_is_planted_after_the_command_has_begun(
     os.chown(home / "a/n1", USER, GROUP)
     Path(f"{home}-link").symlink_to(home.name)  # only root can replace this one
     monkeypatch.chdir(home)
-    with outsider() as outside, kept_for_owner(given := Path(data.format(home=home))):
-        (given / "state/file").write_text("works")
+    with outsider() as outside, preserving_owner(data_path := Path(data.format(home=home))):
+        (data_path / "state/file").write_text("works")
         outside(os.rename, home / replaced, home / "away")
         outside(os.symlink, private / replaced, home / replaced)
         for mode in ("r", "w"):
             with pytest.raises(OSError, match=os.strerror(errno.ELOOP)):
-                (given / "state/file").open(mode).close()
-        assert subprocess.run(["test", "-e", given / "state/file"], check=False).returncode == 1
+                (data_path / "state/file").open(mode).close()
+        assert subprocess.run(["test", "-e", data_path / "state/file"], check=False).returncode == 1
         assert outside((home / "a/n1/state/file").read_text) == ""
     assert owners(private) == {(0, 0)}
 
 
 @in_own_thread
-def test_the_guard_covers_mounts_below_it_and_shares_none_with_the_machine(home: Path) -> None:
+def test_the_guard_covers_submounts_and_does_not_propagate_to_the_host(home: Path) -> None:
     def mount(place: Path) -> None:
         place.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", place], check=True)
@@ -178,7 +178,7 @@ def test_the_guard_covers_mounts_below_it_and_shares_none_with_the_machine(home:
     enter_namespace()
     subprocess.run(["mount", "--make-rshared", "/"], check=True)  # as under systemd
     mount(home / "early")
-    with outsider() as outside, kept_for_owner(home):
+    with outsider() as outside, preserving_owner(home):
         outside(mount, home / "late")
         for link in (home / "link", home / "early/link", home / "late/link"):
             outside(link.symlink_to, "/")
@@ -187,8 +187,8 @@ def test_the_guard_covers_mounts_below_it_and_shares_none_with_the_machine(home:
 
 
 @in_own_thread
-def test_a_path_cannot_leave_the_guard(home: Path) -> None:
-    with pytest.raises(ClientError, match="give a path without"), kept_for_owner(home / "../other"):
+def test_a_path_with_dot_dot_is_refused(home: Path) -> None:
+    with pytest.raises(ClientError, match="give a path without"), preserving_owner(home / "../other"):
         pass
 
 
@@ -196,9 +196,9 @@ def test_a_path_cannot_leave_the_guard(home: Path) -> None:
 def test_without_the_right_to_mount_root_uses_only_its_own_directories(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.base.libc.call", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
     home.parent.chmod(0o1777)
-    with kept_for_owner(new := home.with_name("new")):
+    with preserving_owner(new := home.with_name("new")):
         assert owners(new) == {(0, 0)}
-    with pytest.raises(ClientError, match="CAP_SYS_ADMIN"), kept_for_owner(home):
+    with pytest.raises(ClientError, match="CAP_SYS_ADMIN"), preserving_owner(home):
         pass
 
 
@@ -207,7 +207,7 @@ def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, 
     (home / "venv").mkdir()
     (python := home / "venv/python").symlink_to(sys.executable)
     monkeypatch.setattr(sys, "prefix", str(python.parent))
-    with kept_for_owner(home / "n1"):
+    with preserving_owner(home / "n1"):
         assert python.exists()
 
 
@@ -215,15 +215,15 @@ def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, 
 def test_a_checkout_beside_the_directory_keeps_its_links(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (package := home / "raft").symlink_to("/")
     monkeypatch.setattr(link_guard, "__file__", str(home / "base/link_guard.py"))
-    with kept_for_owner(home / "n1"):
+    with preserving_owner(home / "n1"):
         assert package.exists()
 
 
 @in_own_thread
-def test_the_guard_never_covers_the_program(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_guard_that_would_cover_the_installation_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home.parent.chmod(0o1777)
     monkeypatch.setattr(sys, "prefix", str(home.with_name("venv")))
-    with pytest.raises(ClientError, match="is installed there"), kept_for_owner(home):
+    with pytest.raises(ClientError, match="is installed there"), preserving_owner(home):
         pass
 
 
@@ -231,7 +231,7 @@ def test_the_guard_never_covers_the_program(home: Path, monkeypatch: pytest.Monk
 def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> None:
     home = home.rename(home.with_name("wal"))
     home.parent.chmod(0o755)
-    with kept_for_owner(home.parent):
+    with preserving_owner(home.parent):
         (link := home / "link").symlink_to("/")
         assert not link.exists()
 
@@ -241,12 +241,14 @@ def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> N
 def test_paths_from_the_working_directory_are_guarded(home: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (home / "here").mkdir()
     monkeypatch.chdir(home / "here")
-    with kept_for_owner(Path(data.format(home=home))):
+    with preserving_owner(Path(data.format(home=home))):
         (link := Path("link")).symlink_to("/")
         assert not link.exists()
 
 
-def test_a_mirrors_replacement_takes_its_name_before_it_asks_the_source(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirrors_replacement_directory_is_created_before_calling_the_source(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mirroring.group_directory, "chosen", Mock(return_value={}))
     monkeypatch.setattr(mirroring.node_directory, "mirrored", Mock(return_value=None))
     monkeypatch.setattr(mirroring, "create", Mock(side_effect=ClientError("no answer")))
@@ -266,7 +268,7 @@ def test_a_refused_fsck_does_not_exit_as_if_it_had_repaired(home: Path) -> None:
 
 
 @in_own_thread
-def test_nor_does_one_whose_files_cannot_go_to_the_owner(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsck_exits_with_8_if_its_files_cannot_be_chowned(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(*_: object, **__: object) -> None:
         (home / "new").touch()
 
@@ -279,12 +281,12 @@ def test_nor_does_one_whose_files_cannot_go_to_the_owner(home: Path, monkeypatch
 
 
 @in_own_thread
-def test_a_link_on_the_way_is_reported_before_any_tree_is_listed(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_symlink_in_the_path_is_reported_before_any_tree_is_listed(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home.parent.chmod(0o1777)
     (link := home.with_name("link")).symlink_to(home)
     os.lchown(link, USER, GROUP)
     monkeypatch.setattr(os, "scandir", Mock(side_effect=AssertionError("it lists a directory")))
-    with pytest.raises(ClientError, match="is a symbolic link"), kept_for_owner(link):
+    with pytest.raises(ClientError, match="is a symbolic link"), preserving_owner(link):
         pass
 
 
@@ -309,7 +311,7 @@ def test_up_and_demo_refuse_a_directory_that_another_user_can_change(
         (0o777, [], "", True),
     ],
 )
-def test_they_accept_one_that_only_the_caller_of_sudo_can_change(
+def test_a_directory_that_only_the_sudo_user_can_change_is_accepted(
     home: Path, mode: int, members: list[str], acl: str, is_refused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SUDO_UID", str(USER))
@@ -326,7 +328,7 @@ def test_they_accept_one_that_only_the_caller_of_sudo_can_change(
 def test_up_does_not_refuse_the_directories_that_it_has_created_itself(
     tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With --background, a second process checks them."""
+    """With --background, a second process checks the directories again."""
     monkeypatch.setattr("keelfs.base.background.spawn", Mock())
     before = os.umask(0o002)
     try:

@@ -1,4 +1,4 @@
-"""keelfs/base/exit_codes.py has every exit code."""
+"""Every exit code is defined in keelfs/base/exit_codes.py."""
 
 from __future__ import annotations
 

@@ -22,7 +22,9 @@ Run = Callable[[str], tuple[object, str]]
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Run:
-    """Runs a command line in this process, and returns its exit code and output. A server ends at once, with 0."""
+    """A function that runs a command line in this process, and returns its exit code and output. A server exits immediately
+    with 0.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(main, "_load", main.make_app)
     monkeypatch.setattr(server, "_serve", lambda *_: 0)
@@ -30,9 +32,9 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp
 
     def run(line: str) -> tuple[object, str]:
         monkeypatch.setattr(sys, "argv", ["keelfs", *line.split()])
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as raised:
             main.main()
-        return ended.value.code, "".join(capsys.readouterr())
+        return raised.value.code, "".join(capsys.readouterr())
 
     return run
 
@@ -43,7 +45,7 @@ def test_every_command_shows_examples_that_it_accepts() -> None:
         for line in command.epilog.splitlines():
             context = command.make_context(name, shlex.split(line.removeprefix(name)))
             assert f"  {line}" in command.get_help(context).splitlines()
-    assert [line for one in COMMANDS.values() for line in one.epilog.splitlines()] == examples.LINES
+    assert [line for command in COMMANDS.values() for line in command.epilog.splitlines()] == examples.LINES
 
 
 @pytest.mark.parametrize("line", ["help", "help help", "help mount", "help quota set", "quota help", "quota help set"])
@@ -74,9 +76,9 @@ def test_version_is_a_command(run: Run) -> None:
         ("cluster status", "status"),
     ],
 )
-def test_a_near_miss_names_the_command(run: Run, line: str, meant: str) -> None:
-    code, said = run(line)
-    assert (code, f"Did you mean:\n  keelfs {meant}\n" in said) == (2, True), said
+def test_a_mistyped_command_gets_a_suggestion(run: Run, line: str, meant: str) -> None:
+    code, output = run(line)
+    assert (code, f"Did you mean:\n  keelfs {meant}\n" in output) == (2, True), output
 
 
 @pytest.mark.parametrize(
@@ -88,25 +90,25 @@ def test_a_near_miss_names_the_command(run: Run, line: str, meant: str) -> None:
     ],
 )
 def test_a_small_size_needs_a_unit(run: Run, line: str) -> None:
-    code, said = run(line)
-    assert (code, "add a unit" in said) == (2, True), said
+    code, output = run(line)
+    assert (code, "add a unit" in output) == (2, True), output
 
 
-def test_zero_and_sizes_that_programs_compute_need_no_unit() -> None:
+def test_zero_and_large_byte_counts_need_no_unit() -> None:
     assert [*map(parse_large_size, ("0", "10B", "1k", "1048576"))] == [0, 10, 1024, 1 << 20]
 
 
 @pytest.mark.parametrize("words", ["cluster init", "cluster add host", "mirror create --source host", "backup restore host"])
-def test_no_server_starts_where_a_set_up_has_failed(run: Run, words: str) -> None:
+def test_a_server_refuses_to_start_after_a_failed_setup(run: Run, words: str) -> None:
     node = "--data d --name n1 --listen 127.0.0.1:1"
     assert run(f"{words} {node} --certs missing")[0]
-    code, said = run("server --data d --insecure")
-    assert (code, "the set-up of d has not succeeded" in said) == (2, True)
+    code, output = run("server --data d --insecure")
+    assert (code, "the set-up of d has not succeeded" in output) == (2, True)
     assert run(f"cluster init {node} --insecure")[0] == run("server --data d")[0] == 0
     assert not Path("d", node_directory.SETUP_NAME).exists()
 
 
-def test_a_restore_can_follow_a_failed_one_and_a_refused_server(run: Run) -> None:
+def test_a_restore_can_be_retried_after_a_failure_and_a_refused_server_start(run: Run) -> None:
     assert run("backup restore host --data d")[0]
     Path("d/server.log").touch()
     assert node_directory.begin_restore(Path("d"))
@@ -118,7 +120,7 @@ def test_a_failed_set_up_leaves_a_single_server_usable(run: Run) -> None:
     assert run("server --data d --insecure")[0] == 0
 
 
-def test_a_node_in_the_units_directory_is_started_by_systemd(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_advises_systemctl_for_a_node_in_the_units_directory(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_directory, "_UNIT_DIRECTORY", Path.cwd() / "lib", raising=False)
     init = "cluster init --name n1 --listen 127.0.0.1:1 --insecure --data"
     assert "start it with: systemctl enable --now keelfs-meta@d " in run(f"{init} lib/d")[1]
@@ -134,7 +136,7 @@ def test_a_node_in_the_units_directory_is_started_by_systemd(run: Run, monkeypat
         "quota set keel://127.0.0.1:1/v --grace",
     ],
 )
-def test_a_number_of_days_is_not_taken_for_seconds(run: Run, words: str) -> None:
+def test_options_for_long_durations_need_a_unit(run: Run, words: str) -> None:
     assert "7 would be seconds; add a unit" in run(f"{words} 7")[1]
 
 

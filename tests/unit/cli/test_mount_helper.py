@@ -1,4 +1,4 @@
-"""What fstab's options become. test_cli_fstab.py mounts with them."""
+"""Translating fstab options into arguments of `keelfs mount`. test_cli_fstab.py mounts with them."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from keelfs.objects.object_store import ObjectStoreError
 from tests.kit.logs import capture_logs
 
 
-def test_every_setting_of_the_command_is_an_option() -> None:
+def test_every_flag_of_the_mount_command_is_an_fstab_option() -> None:
     command = typer.main.get_command(make_app(["mount"])).commands["mount"]  # type: ignore[attr-defined]
     flags = {flag for option in command.params if not option.hidden for flag in option.opts if flag.startswith("--")}
     flags -= {"--token-fd", "--attach"}  # mount(8) passes no descriptors
-    known = {flag[2:].replace("-", "_") for flag in flags - {"--background"}}
-    assert known == SETTINGS | SWITCHES
+    option_names = {flag[2:].replace("-", "_") for flag in flags - {"--background"}}
+    assert option_names == SETTINGS | SWITCHES
 
 
 @pytest.mark.parametrize(
@@ -43,11 +43,11 @@ def test_every_setting_of_the_command_is_an_option() -> None:
         ("rw,sync,dirsync", ["-o", "rw,sync,dirsync"]),
     ],
 )
-def test_translate(options: str, arguments: list[str]) -> None:
+def test_fstab_options_are_translated_to_mount_arguments(options: str, arguments: list[str]) -> None:
     assert translate(options).arguments == arguments
 
 
-def test_fstab_and_kubernetes_ask_for_direct_reads_alike() -> None:
+def test_fstab_and_kubernetes_translate_direct_reads_alike() -> None:
     option = "direct_reads=64MiB"
     assert translate(option).arguments == CsiMountOptions.parse([option]).arguments() == ["--direct-reads=64MiB"]
     with pytest.raises(ClientError, match="direct_reads needs a size"):
@@ -67,7 +67,7 @@ def test_the_usual_options_of_fuse_are_accepted() -> None:
 
 
 @pytest.mark.parametrize("option", ["uid=1000", "umask=077", "noacl", "auto_unmount"])
-def test_a_standard_option_that_cannot_be_obeyed_is_refused_with_advice(option: str) -> None:
+def test_an_unsupported_standard_option_is_refused_with_advice(option: str) -> None:
     with pytest.raises(ClientError, match="is not supported: "):
         translate(option)
     assert translate(option, sloppy=True).arguments == []
@@ -88,11 +88,11 @@ def test_a_setting_without_a_value_is_refused_unless_mount_is_sloppy() -> None:
     assert translate("cache_size", sloppy=True).arguments == []
 
 
-def test_only_a_mount_for_the_boot_waits_by_default() -> None:
-    assert [translate(one).retry_s for one in ("ro", "_netdev", "retry=2m,nofail")] == [0, float("inf"), 120]
+def test_only_a_boot_time_mount_retries_by_default() -> None:
+    assert [translate(options).retry_s for options in ("ro", "_netdev", "retry=2m,nofail")] == [0, float("inf"), 120]
 
 
-def test_credentials_are_read_from_a_file_that_is_closed_to_others(tmp_path: Path) -> None:
+def test_credentials_are_read_only_from_a_private_file(tmp_path: Path) -> None:
     path = tmp_path / "env"
     path.write_text("# the store\nAWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY='se$HOME cret'\n")
     path.chmod(0o644)
@@ -104,7 +104,7 @@ def test_credentials_are_read_from_a_file_that_is_closed_to_others(tmp_path: Pat
         read_credentials(tmp_path / "missing")
 
 
-def test_a_mount_follows_the_token_and_the_volume_key_in_its_credentials(tmp_path: Path) -> None:
+def test_a_mount_reloads_the_token_and_volume_key_from_its_credentials_file(tmp_path: Path) -> None:
     (path := tmp_path / "env").touch(0o600)
     first, second, third = (f"head.{number}.{'s' * 86}" for number in range(3))
     path.write_text(f"KEELFS_TOKEN={first}\nKEELFS_KEY={'11' * 32}\n")
@@ -124,7 +124,7 @@ def test_a_mount_follows_the_token_and_the_volume_key_in_its_credentials(tmp_pat
 
 
 @pytest.mark.parametrize(("text", "warnings"), [("OPTIONS=--takeover", 0), ("AWS_SECRET_ACCESS_KEY=hush", 1)])
-def test_a_units_file_may_be_open_to_others_unless_it_holds_secrets(tmp_path: Path, text: str, warnings: int) -> None:
+def test_a_world_readable_environment_file_warns_only_if_it_holds_secrets(tmp_path: Path, text: str, warnings: int) -> None:
     (path := tmp_path / "env").write_text(text)
     path.chmod(0o644)
     with patch.dict(os.environ, {CREDENTIALS_VARIABLE: str(path)}), capture_logs() as logs:
@@ -133,7 +133,7 @@ def test_a_units_file_may_be_open_to_others_unless_it_holds_secrets(tmp_path: Pa
     assert "hush" not in str(logs)
 
 
-def test_a_rehearsal_mounts_nothing(tmp_path: Path) -> None:
+def test_a_fake_mount_mounts_nothing(tmp_path: Path) -> None:
     run(["keel://127.0.0.1:1/volume", str(tmp_path), "-f", "-v", "-n", "-o", "rw"])
     assert not os.path.ismount(tmp_path)
 

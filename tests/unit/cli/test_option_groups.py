@@ -25,5 +25,5 @@ def test_the_fields_of_a_group_have_their_declared_types() -> None:
     def command(options: Group[Options]) -> object:
         return options
 
-    given = app(["x", "--role", "admin", "--name", "a"], standalone_mode=False)
-    assert repr(given) == repr(Options(Path("x"), Role.ADMIN, ["a"]))
+    parsed = app(["x", "--role", "admin", "--name", "a"], standalone_mode=False)
+    assert repr(parsed) == repr(Options(Path("x"), Role.ADMIN, ["a"]))

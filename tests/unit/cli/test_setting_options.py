@@ -17,7 +17,7 @@ def _no_overrides_afterwards() -> Iterator[None]:
     override({})
 
 
-def test_options_count_more_than_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_override_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KEELFS_TLS_CA", "KEELFS_KEY", "KEELFS_KEY_FILE"):
         monkeypatch.setenv(name, "/of-the-environment")
     monkeypatch.setattr("keelfs.config.settings.forbid_core_dumps", lambda: None)

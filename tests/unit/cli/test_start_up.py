@@ -1,4 +1,4 @@
-"""What mounts and commands load: thousands of nodes start them, and each pays for it in time and memory."""
+"""The modules that mounts and commands import. Thousands of nodes start them, so each import costs time and memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from keelfs.cli.main import make_app
 from tests.command_reference import COMMANDS as LOADED
 from tests.command_reference import completion_table
 
-#: Administration, certificates and S3 are for those who use them. Of the state machine, a mount has what it applies itself.
+#: Modules that a mount must not import. Administration, certificates and S3 are loaded on demand, and a mount needs only the
+#: part of the state machine that it applies itself.
 NOT_NEEDED = (
     "grpc",
     "rich",
@@ -57,7 +58,7 @@ for line in {COMMANDS}:
         main()
     assert not (loaded := sys.modules.keys() & {NOT_FOR_USERS}), (line, loaded)
 """
-GROUPS = [name for name, row in command_table.COMMANDS.items() if isinstance(row, command_table.Lists)]
+GROUPS = [name for name, row in command_table.COMMANDS.items() if isinstance(row, command_table.GroupEntry)]
 _RUN_LISTS = f"""
 import contextlib, os, sys, typer
 before = set(sys.modules)
@@ -74,20 +75,20 @@ print(*sorted(sys.modules.keys() - before))
 
 
 @pytest.mark.full
-def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path) -> None:
+def test_a_mount_imports_no_admin_or_server_modules(tmp_path: Path) -> None:
     """The command runs up to the point where it would connect."""
     code = (
         "import sys, keelfs.fuseclient.mount as mount, keelfs.admin.mounting.holding; from keelfs.cli.main import main; "
         f"mount.run_mount = lambda *_: print([name for name in {NOT_NEEDED} if name in sys.modules]) or 0; main()"
     )
     words = "mount", "keel://127.0.0.1:1/main", tmp_path
-    done = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    process = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "[]"
 
 
 @pytest.mark.full
-def test_a_command_for_volumes_loads_no_operations() -> None:
-    """They would take a tenth of the second in which `volume list` has to show 10,000 volumes."""
+def test_the_volume_commands_do_not_import_the_core_operations() -> None:
+    """Importing them would take 0.1 s, and `volume list` has only 1 s to show 10,000 volumes."""
     code = "import sys, keelfs.cli.commands.volume, keelfs.admin.node.all_groups; sys.exit('keelfs.core.entry' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -96,43 +97,48 @@ def test_a_users_commands_load_no_heavy_libraries(tmp_path: Path) -> None:
     """A local directory stands in for the mount, so each command runs up to its first request."""
     subprocess.run(["sh", "-c", FILL], cwd=tmp_path, check=True)
     program, env = [sys.executable, "-c", _RUN_COMMANDS], {"HOME": str(tmp_path)}
-    done = subprocess.run(program, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(program, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
     # --version, warmup and `file remove` open no session.
-    assert done.stderr.count("cannot ask the mount") == len(COMMANDS) - 3, done.stderr
+    assert process.stderr.count("cannot ask the mount") == len(COMMANDS) - 3, process.stderr
 
 
 @pytest.mark.full
-def test_help_and_the_tab_key_import_no_command() -> None:
-    done = subprocess.run([sys.executable, "-c", _RUN_LISTS], capture_output=True, text=True, check=True)
-    *shown, imported = done.stdout.splitlines()
-    assert {"Get started:", "mount", "rotate", "--cache-dir"} < {*shown}
+def test_help_and_tab_completion_import_no_command() -> None:
+    process = subprocess.run([sys.executable, "-c", _RUN_LISTS], capture_output=True, text=True, check=True)
+    *output_lines, imported = process.stdout.splitlines()
+    assert {"Get started:", "mount", "rotate", "--cache-dir"} < {*output_lines}
     assert len(imported.split()) <= 50, imported
 
 
-def test_a_list_shows_the_help_of_the_real_commands() -> None:
-    listed = {}
+def test_command_lists_show_the_same_help_as_the_real_commands() -> None:
+    help_by_name = {}
     for words in ([], *map(str.split, GROUPS)):
         group = typer.main.get_command(make_app(words))
         for word in words:
             group = group.commands[word]
-        listed |= {" ".join(("keelfs", *words, name)): one.help for name, one in group.commands.items()}
-    assert {name: listed[name] for name in LOADED} == {name: one.help for name, one in LOADED.items()}
+        help_by_name |= {" ".join(("keelfs", *words, name)): command.help for name, command in group.commands.items()}
+    assert {name: help_by_name[name] for name in LOADED} == {name: command.help for name, command in LOADED.items()}
 
 
-def test_a_listed_command_is_loaded_when_the_line_reaches_it() -> None:
+def test_a_command_is_loaded_when_the_command_line_names_it() -> None:
     for line, expected in ((f"quota get --us{TAB}", "--user"), ("-- file -- info", "Missing argument")):
         words, variables = typed(line)
         assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
 
 
 @pytest.mark.full
-def test_the_tab_key_offers_what_the_real_commands_would() -> None:
+def test_tab_completion_matches_the_real_commands() -> None:
     def offers(command: Any) -> tuple[object, ...]:
         ctx = typer.Context(command)
-        values = {(one.opts[0], item.value) for one in command.params if not one.hidden for item in one.shell_complete(ctx, "")}
+        values = {
+            (param.opts[0], item.value)
+            for param in command.params
+            if not param.hidden
+            for item in param.shell_complete(ctx, "")
+        }
         return values, {(item.value, item.help) for item in command.shell_complete(ctx, "--")}
 
     assert completions.TABLE.read_text() == completion_table(), "run: python -m tests.command_reference"
     for name, command in LOADED.items():
-        assert offers(completions.stand_in(name.removeprefix("keelfs "))) == offers(command), name
+        assert offers(completions.stub_command(name.removeprefix("keelfs "))) == offers(command), name

@@ -1,4 +1,4 @@
-"""The store's timeout and the limits of bandwidth reach the data path from every way of starting a client."""
+"""The store timeout and the bandwidth limits reach the data path, however a client is started."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LIMITS = StoreLimits(90, 1 << 20, 2 << 20)
 
 
 class Reached(BaseException):
-    """Carries a command's configuration out of it."""
+    """Raised to stop a command and pass its configuration to the test."""
 
 
 @pytest.fixture(autouse=True)
@@ -40,9 +40,9 @@ def no_overrides() -> Iterator[None]:
         (["client", "cache", URL, "--cache-group=g", FLAGS[2]], "keelfs.client.cache_member.serve"),
     ],
 )
-def test_the_options_of_commands(monkeypatch: pytest.MonkeyPatch, words: list[str], user: str) -> None:
-    def reached(*arguments: Any, **named: Any) -> None:
-        raise Reached(*(one.store for one in arguments if hasattr(one, "store")))
+def test_each_command_passes_on_its_store_options(monkeypatch: pytest.MonkeyPatch, words: list[str], user: str) -> None:
+    def reached(*arguments: Any, **kwargs: Any) -> None:
+        raise Reached(*(argument.store for argument in arguments if hasattr(argument, "store")))
 
     monkeypatch.setattr(user, reached)
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)
@@ -53,7 +53,7 @@ def test_the_options_of_commands(monkeypatch: pytest.MonkeyPatch, words: list[st
     assert caught.value.args == (LIMITS if FLAGS[0] in words else StoreLimits(download_bytes_per_s=2 << 20),)
 
 
-def test_the_options_of_the_python_api_outrank_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_options_of_the_python_api_override_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     assert config_of(URL, {}).store == StoreLimits()
     monkeypatch.setenv("KEELFS_UPLOAD_LIMIT", "1MiB")
     monkeypatch.setenv("KEELFS_STORE_TIMEOUT", "1h")
@@ -61,17 +61,17 @@ def test_the_options_of_the_python_api_outrank_the_environment(monkeypatch: pyte
 
 
 @pytest.mark.parametrize(("name", "value"), [("store_timeout", 0), ("store_timeout", "soon"), ("upload_limit", "1Gbit")])
-def test_a_wrong_value_is_named(name: str, value: object) -> None:
+def test_the_error_for_an_invalid_value_names_the_option(name: str, value: object) -> None:
     with pytest.raises(ValueError, match=name):
         config_of(URL, {name: value})
 
 
-def test_a_limit_in_megabits_is_not_taken_for_bytes() -> None:
+def test_a_small_bandwidth_limit_needs_a_unit() -> None:
     with pytest.raises(ValueError, match="download_limit: 800 would be bytes; add a unit"):
         config_of(URL, {"download_limit": "800"})
     assert config_of(URL, {"store_timeout": 90, "upload_limit": 1 << 20, "download_limit": 2 << 20}).store == LIMITS
 
 
-def test_the_options_of_fstab_and_kubernetes() -> None:
+def test_fstab_and_kubernetes_translate_the_store_options_alike() -> None:
     options = "store_timeout=90s,upload_limit=1MiB,download_limit=2MiB"
     assert translate(options).arguments == CsiMountOptions.parse([options]).arguments() == FLAGS

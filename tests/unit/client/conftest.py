@@ -1,4 +1,4 @@
-"""A file system on a metadata service in this process, for the tests of its behaviour."""
+"""Fixtures for a file system on an in-process metadata service."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A fake metadata service for client tests: the framed stream on a loopback port; the test decides everything else.
+"""A fake metadata service for client tests. It speaks the framed stream on a loopback port, and the test decides the rest.
 
-It keeps the one promise that the client leans on, results by (session, seq), and records what it saw. `answer` decides what a
-request gets: a Response, or None to keep it waiting until the test calls `Stream.send`. Several of them with one `State` are a
-cluster, whose leader is the one that does not refuse.
+It provides the one guarantee that the client relies on, a stored result for each (session, seq), and records what it receives.
+`answer` decides what a request gets: a Response, or None to keep it waiting until the test calls `Stream.send`. Several
+services that share one `State` form a cluster, whose leader is the service that accepts attaches.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Refusal(NamedTuple):
 
 
 class State:
-    """What a cluster has in common."""
+    """The state that the nodes of a fake cluster share."""
 
     def __init__(self) -> None:
         self.sessions = 0
@@ -48,7 +48,7 @@ class Stream(asyncio.Protocol):
         self.frames: list[pb.ClientFrame] = []
         self.pings = 0
         self.over = False
-        self.broken = False  # the client has gone
+        self.broken = False  # the connection is closed
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport
 
@@ -81,9 +81,10 @@ class Stream(asyncio.Protocol):
                 self._attach(frame.attach)
             else:
                 self.frames.append(frame)
-                found = [answer for request in requests_of(frame) if (answer := self.service.answer(self, request)) is not None]
-                if found:
-                    self.send(*found)
+                answers = [self.service.answer(self, request) for request in requests_of(frame)]
+                responses = [answer for answer in answers if answer is not None]
+                if responses:
+                    self.send(*responses)
                 if frame.detach:
                     self.end(pb.End.OK)
 
@@ -135,23 +136,23 @@ class Stream(asyncio.Protocol):
         self._transport.close()
 
     def cut(self) -> None:
-        """Break the connection without a word."""
+        """Abort the connection without an End frame."""
         self._transport.abort()
 
 
 class FakeMeta:
     def __init__(self, state: State | None = None, tls: ssl.SSLContext | None = None) -> None:
         self.state = state or State()
-        self.streams: list[Stream] = []  # attached ones
+        self.streams: list[Stream] = []  # the connections that have attached
         self.connections: list[Stream] = []
-        self.attaches: list[pb.Attach] = []  # also those that were refused
+        self.attaches: list[pb.Attach] = []  # including refused attaches
         self.refuse_attach: Callable[[pb.Attach], Refusal | tuple[pb.End.Code.ValueType, str] | None] = lambda attach: None
         self.answer: Callable[[Stream, pb.Request], pb.Response | None] = self.apply
         self.root = ROOT
         self.volume_id = 9
         self.ttl_ms = TTL_MS
         self.addresses: list[str] = []
-        self.frozen = False  # accepts, and does not look at what comes until `wake`
+        self.frozen = False  # accepts connections, but handles no data until `wake`
         self.thaw: list[Callable[[], None]] = []
         self.port = 0
         self._tls = tls
@@ -167,7 +168,7 @@ class FakeMeta:
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
-        """As a crash: streams break off. `start` takes the same port again."""
+        """Stop as in a crash, aborting all streams. `start` reuses the same port."""
         if self._server is not None:
             server, self._server = self._server, None
             server.close()
@@ -191,14 +192,14 @@ class FakeMeta:
         return self.streams[-1]
 
     def follow(self, leader: str = "") -> None:
-        """Be a node that does not lead."""
+        """Act as a follower: refuse attaches, and redirect them to `leader`."""
         self.refuse_attach = lambda attach: Refusal(pb.End.UNAVAILABLE, "not-leader", leader)
 
     def lead(self) -> None:
         self.refuse_attach = lambda attach: None
 
     def apply(self, stream: Stream, request: pb.Request) -> pb.Response:
-        """A change is applied once; its result is given again when it is asked again."""
+        """Answer a request. A change is applied only once, and a retry gets the stored result."""
         key = (stream.attach.session, request.seq)
         if not request.seq:
             return pb.Response(id=request.id, attr=attr(request.getattr.ino))
@@ -225,4 +226,4 @@ def getattr_of(ino: int = 5) -> pb.Request:
 
 
 def silent(stream: Stream, request: pb.Request) -> None:
-    """An `answer` that gives none."""
+    """An `answer` function that never responds."""

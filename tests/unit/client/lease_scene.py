@@ -1,4 +1,4 @@
-"""Two mounts that take leases, without kernels, on a real server in this process. Their files are named by paths."""
+"""Two mounts that take leases, without a kernel, on a real in-process server. Their files are addressed by path."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.kit.waiting import until
 
 
 class Store(MemoryStore):
-    """Uploads wait while `open` is clear."""
+    """A store whose uploads block until the event `open` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,13 +128,15 @@ class Scene:
 
     @contextlib.asynccontextmanager
     async def away(self, *, can_send: bool = False) -> AsyncIterator[None]:
-        """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `can_send`: its own frames
-        still arrive."""
-        meta, back = self.one.meta, asyncio.Event()
+        """Cut off mount `one`: it receives nothing and cannot reconnect, but keeps its leases until its stream closes.
+
+        With `can_send`, its own frames still reach the server.
+        """
+        meta, reachable = self.one.meta, asyncio.Event()
         search, reconnects = meta.dialer.search, meta.connector.reconnects
 
         async def search_later(*args: Any, **options: Any) -> Any:
-            await back.wait()
+            await reachable.wait()
             return await search(*args, **options)
 
         with pytest.MonkeyPatch.context() as patch:
@@ -146,7 +148,7 @@ class Scene:
                 yield
             finally:
                 meta.connector.reconnect("the test is over")
-                back.set()
+                reachable.set()
         await until(lambda: meta.connector.reconnects > reconnects)
 
     async def expire(self) -> None:
@@ -159,20 +161,23 @@ class Scene:
 
     async def limit(self, path: str, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaAccount(volume="vol", path=f"/{path}")
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, **limits))
+            account = admin_pb2.QuotaAccount(volume="vol", path=f"/{path}")
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, **limits))
 
     async def limit_owner(self, kind: int, number: int, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaAccount(volume="vol", kind=kind, number=number)
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, **limits))
+            account = admin_pb2.QuotaAccount(volume="vol", kind=kind, number=number)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, **limits))
 
 
 @contextlib.asynccontextmanager
 async def scene(
     home: Path, *, sets_aside: bool = False, watches_max: int = 100_000, buffer_bytes: int = 300 << 20, **settings: Any
 ) -> AsyncIterator[Scene]:
-    """At the end, no change may be set aside unless `sets_aside`, and the server's state must be sound."""
+    """Provide a server with two mounts.
+
+    On exit, check the invariants of the server's state and, unless `sets_aside`, that no change was set aside.
+    """
     async with serving(home, volume=False, watches_per_stream=watches_max) as harness:
         await harness.make_volume(**settings)
         url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
@@ -191,7 +196,7 @@ async def scene(
 
 
 async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
-    """Workers share the directories, but not the names."""
+    """Make random changes on either mount, and check each on a random mount. Workers share directories, but not names."""
     paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
     files: dict[str, bytearray] = {}
     mount = both.one
@@ -215,8 +220,8 @@ async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: i
         elif kind == 4:
             await mount.unlink(path)
             del files[path]
-        looking = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
-        for one in (path, target):
-            found = await looking.find(one)
-            assert (found and found.fields.size) == (len(files[one]) if one in files else None), (worker, step, kind, one)
-            assert await looking.read(one) == files.get(one), (worker, step, kind, one)
+        observer = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
+        for name in (path, target):
+            attr = await observer.find(name)
+            assert (attr and attr.fields.size) == (len(files[name]) if name in files else None), (worker, step, kind, name)
+            assert await observer.read(name) == files.get(name), (worker, step, kind, name)

@@ -19,17 +19,17 @@ INO = ROOT + 1
 
 
 class LocalSlices(MetaSliceService):
-    """There are 40 empty files from INO on."""
+    """A slice service that starts with 40 empty files, numbered from INO."""
 
     def __init__(self, inline_bytes: int = 512) -> None:
         self.meta = LocalMeta(f'{{"inline_bytes": {inline_bytes}}}')
         self.meta.populate(ROOT, [b"%d" % number for number in range(40)])
         super().__init__(self.meta)
-        self.now_ns = time.time_ns  # no frames bring the time of the leader
+        self.now_ns = time.time_ns  # there are no frames that carry the leader's time
         self.commits: list[tuple[int, list[SliceToCommit], bool]] = []
         self.committed: set[int] = set()
         self.refuse: int = 0  # errno of the next commit
-        self.lose: str = ""  # "before" or "after" the next commit takes effect its answer is lost
+        self.lose: str = ""  # fail the next commit "before" or "after" it takes effect
         self.open_numbers: set[int] = set()
 
     def attr(self, ino: int = INO) -> Attr:
@@ -40,13 +40,13 @@ class LocalSlices(MetaSliceService):
         return self.attr(ino)
 
     def extents(self, chunks: int = 1) -> list[Extent]:
-        """Those of the first chunks of INO."""
-        found = reads.read_slices(self.meta.store, INO, 0, chunks).chunks
-        return [extent for chunk in range(chunks) for extent in found.get(chunk, ())]
+        """Return the extents of the first `chunks` chunks of INO."""
+        by_chunk = reads.read_slices(self.meta.store, INO, 0, chunks).chunks
+        return [extent for chunk in range(chunks) for extent in by_chunk.get(chunk, ())]
 
     def live(self) -> dict[int, int]:
         """The slices in objects that INO refers to, and their sizes."""
-        return {one.slice: one.size for one in self.extents(3) if not one.inline and one.slice != ZEROS}
+        return {extent.slice: extent.size for extent in self.extents(3) if not extent.inline and extent.slice != ZEROS}
 
     async def new_slice_id(self, *, checkable: bool = False) -> int:
         number = await super().new_slice_id(checkable=checkable)
@@ -54,7 +54,7 @@ class LocalSlices(MetaSliceService):
         return number
 
     def settled(self, slice_id: int) -> None:
-        self.open_numbers.remove(slice_id)  # once for each
+        self.open_numbers.remove(slice_id)  # raises if a slice is settled twice
         super().settled(slice_id)
 
     async def commit(
@@ -73,11 +73,11 @@ class LocalSlices(MetaSliceService):
             raise Refusal(refused)
         lost, self.lose = self.lose, ""
         if lost != "before":
-            seen = {one.slice for one in slices}
-            assert not seen & self.committed, "a slice may be gone between two commits"
-            assert seen == {one.slice for one in slices if one.data or one.digests}, "a slice in objects needs digests"
+            slice_ids = {new.slice for new in slices}
+            assert not slice_ids & self.committed, "a slice may be gone between two commits"
+            assert slice_ids == {new.slice for new in slices if new.data or new.digests}, "a slice in objects needs digests"
             attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills, dated=dated)
-            self.committed |= seen
+            self.committed |= slice_ids
             self.commits.append((ino, list(slices), kill_priv))
         if lost:
             raise FsError(errno.EIO, "the session is over")

@@ -1,4 +1,4 @@
-"""A client's background task that fails says so."""
+"""The failure of a client's background task is logged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of a caller's mounts where the mount knows less than root's does: in a mount pod, or on an older kernel."""
+"""Checking a caller's mounts with limited information, as in a mount pod or on an older kernel."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def mounts_in(monkeypatch: pytest.MonkeyPatch, *readings: str, is_passed: bool =
     return MountedTree(volumes, is_passed=is_passed).mounts_of(os.getpid(), 0)
 
 
-def test_without_a_descriptor_every_mount_of_the_directory_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = mounts_in(monkeypatch, DATA + COVER + SECOND)
-    assert found.read_only_part("/a/", 5) == ""
+def test_without_a_descriptor_every_mount_of_the_directory_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    mounts = mounts_in(monkeypatch, DATA + COVER + SECOND)
+    assert mounts.read_only_part("/a/", 5) == ""
     for place in ("/", "/a b/", "/a b/c/"):
         with pytest.raises(ClientError, match="hides the files at /data/a b"):
-            found.read_only_part(place, 5)
+            mounts.read_only_part(place, 5)
 
 
 def test_a_passed_mount_needs_no_url(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,23 +48,23 @@ def test_a_passed_mount_needs_no_url(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "readings", [[""], [DATA.replace("claim", "other")], [DATA, DATA + COVER], [DATA + COVER.replace("/data", "/moved")]]
 )
-def test_a_table_that_lacks_the_mount_or_changes_proves_nothing(monkeypatch: pytest.MonkeyPatch, readings: list[str]) -> None:
+def test_an_incomplete_or_changing_mount_table_is_not_trusted(monkeypatch: pytest.MonkeyPatch, readings: list[str]) -> None:
     with pytest.raises(ClientError, match="cannot verify"):
         mounts_in(monkeypatch, *readings).read_only_part("/", 1)
 
 
-def test_a_table_from_another_users_namespace_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mount_table_from_another_users_namespace_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caller_mounts, "id_ranges", lambda pid, _: [pid])
     monkeypatch.setattr(os, "geteuid", lambda: 4999)
     assert mounts_in(monkeypatch, DATA) == CallerMounts()
 
 
-def test_a_descriptor_of_another_directory_proves_nothing() -> None:
+def test_a_descriptor_of_another_directory_is_not_trusted() -> None:
     with pytest.raises(ClientError, match="cannot verify"):
         CallerMounts(frozenset("/"), held=4).read_only_part("/a/", 5)
 
 
-def test_slow_tables_get_only_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_slow_mount_tables_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses_s: list[float] = []
     monkeypatch.setattr(rate, "time", Mock(thread_time_ns=itertools.count(step=10**9).__next__))  # a second for each reading
     monkeypatch.setattr(rate, "Pace", partial(rate.Pace, clock=lambda: sum(pauses_s), sleep=pauses_s.append))
@@ -78,16 +78,16 @@ def test_a_long_root_with_many_inner_mounts_does_not_fill_the_memory(monkeypatch
 
 
 @pytest.mark.parametrize(("lines", "uid"), [(10, 0), (10_000, 70_000)])
-def test_the_option_idmap_reads_no_long_table_of_a_container(monkeypatch: pytest.MonkeyPatch, lines: int, uid: int) -> None:
-    opened = mock_open(read_data=(DATA.replace("rw", "rw,idmapped") + COVER * lines).encode())
-    monkeypatch.setattr(permission, "open", opened, raising=False)
+def test_idmap_gives_up_on_a_containers_oversized_mount_table(monkeypatch: pytest.MonkeyPatch, lines: int, uid: int) -> None:
+    open_mock = mock_open(read_data=(DATA.replace("rw", "rw,idmapped") + COVER * lines).encode())
+    monkeypatch.setattr(permission, "open", open_mock, raising=False)
     monkeypatch.setattr(idmap, "shares_user_namespace", lambda _: False)
     monkeypatch.setattr(idmap, "id_ranges", lambda *_: [IdRange(0, 70_000, 1000)])
     monkeypatch.setattr(idmap, "ids_of", lambda _: (70_000, 70_000))
     monkeypatch.setattr(idmap, "_next_warning_s", 0.0)
-    sent = Caller(UNKNOWN_ID, UNKNOWN_ID, os.getpid())
-    assert not permission.is_identified(idmap.identify(Opcode.GETXATTR, sent))
-    assert not opened.called
+    caller = Caller(UNKNOWN_ID, UNKNOWN_ID, os.getpid())
+    assert not permission.is_identified(idmap.identify(Opcode.GETXATTR, caller))
+    assert not open_mock.called
     with capture_logs() as logs:
-        assert {idmap.identify(Opcode.SETATTR, sent).uid for _ in range(3)} == {uid}
-    assert [record["pid"] for record in logs] == [sent.pid] * bool(uid)
+        assert {idmap.identify(Opcode.SETATTR, caller).uid for _ in range(3)} == {uid}
+    assert [record["pid"] for record in logs] == [caller.pid] * bool(uid)

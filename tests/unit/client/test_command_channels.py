@@ -26,7 +26,7 @@ from tests.kit.waiting import until
 
 
 @pytest.mark.parametrize("servers_answer", [True, False])
-async def test_a_channel_that_ends_during_the_attach_leaves_no_session(
+async def test_a_channel_closed_during_the_attach_leaks_no_session(
     monkeypatch: pytest.MonkeyPatch, servers_answer: bool
 ) -> None:
     attached, session = asyncio.Future[AsyncMock](), AsyncMock(described=Mock())
@@ -59,7 +59,7 @@ async def test_a_session_remembers_a_large_listing_of_hard_links() -> None:
     assert refused.value.errno == errno.ENOENT
 
 
-async def test_a_user_has_one_table_of_mounts_read_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_one_mount_table_is_read_at_a_time_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
     may_end = threading.Event()
     monkeypatch.setattr(MountedTree, "mounts_of", reading := Mock(side_effect=lambda *_: may_end.wait()))
     channels = CommandChannels(Mock(), Squash("all"), MountedTree())
@@ -70,10 +70,10 @@ async def test_a_user_has_one_table_of_mounts_read_at_a_time(monkeypatch: pytest
             return True
         return False
 
-    opened = asyncio.gather(*map(open_as, (1, 1, 2)))
+    attempts = asyncio.gather(*map(open_as, (1, 1, 2)))
     await until(lambda: reading.call_count >= 2)
     may_end.set()
-    assert [*await opened, await open_as(1)] == [True, False, True, True]
+    assert [*await attempts, await open_as(1)] == [True, False, True, True]
     await channels.close()
 
 
@@ -95,13 +95,15 @@ async def test_the_event_loop_runs_between_the_listings_of_commands() -> None:
     await asyncio.gather(*tasks)
 
 
-async def test_subordinate_ids_leave_channels_for_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subordinate_uids_cannot_exhaust_the_channels_of_other_users(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "subuid").write_text("# a comment\neve:100000:64\nbob:200000:65536\nbroken:1\neve:100064:65536\n")
     monkeypatch.setattr("keelfs.client.commands.channels._SUBUID", tmp_path / "subuid")
-    channels, opened = CommandChannels(Mock(), Squash("all"), MountedTree()), []
+    channels, accepted_uids = CommandChannels(Mock(), Squash("all"), MountedTree()), []
     for uid in (*range(100_000, 100_000 + CHANNELS_MAX), 1000, 200_000):
         with ignoring(attributes.TOO_MANY):
             await result_of(channels.answer(1, ChannelCall(f"{uid:032x}", "open").encode(), Caller(uid, 1, 0)))
-            opened.append(uid)
+            accepted_uids.append(uid)
     await channels.close()
-    assert opened[CHANNELS_MAX // 2 :] == [1000, 200_000]
+    assert accepted_uids[CHANNELS_MAX // 2 :] == [1000, 200_000]

@@ -30,7 +30,10 @@ OTHER_THREAD = USER._replace(pid=USER.pid + 1)
 
 @dataclass
 class Tree:
-    """`inner` is attached at up/j of `outer`, and `inner.two` writes to it by itself. `worker` takes the mount over."""
+    """Two volumes, with `inner` attached at up/j of `outer`.
+
+    `inner.two` is a separate mount of the inner volume. Each call of `worker` starts a new worker that takes over the mount.
+    """
 
     outer: Mount
     inner: Scene
@@ -43,7 +46,7 @@ class Tree:
         return ino
 
     async def begin_move(self) -> Junctions:
-        """Of the tree `d` into the attached volume."""
+        """Begin to move the tree `d` into the attached volume, with a rename that fails with EXDEV."""
         junctions = self.worker()
         target = await self.ino(junctions, "up/j/to")
         with pytest.raises(FsError, match="EXDEV"):
@@ -72,7 +75,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         await top.one.write("d/f", DATA)
         await top.one.sync()
         await inner.one.mkdir("to")
-        await inner.one.write("to/first", DATA)  # waits for numbers of inodes and slices
+        await inner.one.write("to/first", DATA)  # waits for allocations of inode and slice numbers
         await inner.one.sync()
 
         async def start(name: str) -> VolumeClient:
@@ -83,16 +86,16 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
             stack.callback(records.slots.close)
             log = RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True)
             log.begin_serving = lambda name: None
-            made = Junctions(AttachedVolumes(VolumeClient(top.one.meta, top.one.fs, top.one.fs), start, log))
-            stack.callback(made.volumes._watching.cancel)
-            return made
+            junctions = Junctions(AttachedVolumes(VolumeClient(top.one.meta, top.one.fs, top.one.fs), start, log))
+            stack.callback(junctions.volumes._watching.cancel)
+            return junctions
 
         yield Tree(top.one, inner, worker)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("after_takeover", [False, True])
-async def test_any_thread_removes_the_source_only_after_the_copy(tree: Tree, after_takeover: bool) -> None:
+async def test_unlinking_the_source_from_any_thread_waits_until_the_copy_is_durable(tree: Tree, after_takeover: bool) -> None:
     junctions = await tree.begin_move()
     if after_takeover:
         junctions = tree.worker()
@@ -105,7 +108,7 @@ async def test_any_thread_removes_the_source_only_after_the_copy(tree: Tree, aft
     assert not junctions.volumes.moves
 
 
-async def test_a_copy_that_is_set_aside_keeps_its_source_and_no_other_file(tree: Tree) -> None:
+async def test_a_copy_that_is_set_aside_blocks_the_removal_of_only_its_source(tree: Tree) -> None:
     junctions = await tree.begin_move()
     async with tree.inner.away():
         await tree.inner.one.write("to/f", DATA)
@@ -122,7 +125,7 @@ async def test_a_copy_that_is_set_aside_keeps_its_source_and_no_other_file(tree:
 
 
 async def test_the_fsync_of_a_directory_covers_the_volumes_below_it_and_no_others(tree: Tree) -> None:
-    """That is all that the mount sees of `sync` in a bind mount."""
+    """When `sync` runs in a bind mount, the mount sees only the fsync of a directory."""
     junctions = tree.worker()
     await tree.ino(junctions, "up/j/to")
     tree.inner.store.open.clear()

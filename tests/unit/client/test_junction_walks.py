@@ -1,4 +1,4 @@
-"""Which processes are stopped at a junction."""
+"""Programs that were told to stay on one file system are stopped at a junction."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from keelfs.client.junctions import walks
         pytest.param(b"find " + b"a" * 16_375 + b" -xdev", True, id="between two pieces"),
     ],
 )
-def test_options_are_recognized(command: bytes, stays: bool) -> None:
+def test_one_file_system_options_are_recognized(command: bytes, stays: bool) -> None:
     assert walks.stays_on_one_file_system(io.BytesIO(command.replace(b" ", b"\0") + b"\0")) == stays
 
 
-def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     command = ["find", "-c", "echo; read", "-xdev"]
     with subprocess.Popen(command, executable="bash", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as walker:
         assert walker.stdout is not None

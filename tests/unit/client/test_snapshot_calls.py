@@ -19,10 +19,10 @@ NAMES = [b"n%d" % number for number in range(400)]
 
 @pytest.fixture
 async def meta() -> LocalMeta:
-    made = LocalMeta()
-    made.terms = Terms()
-    made.populate(ROOT, NAMES)
-    return made
+    meta = LocalMeta()
+    meta.terms = Terms()
+    meta.populate(ROOT, NAMES)
+    return meta
 
 
 async def test_readers_of_a_huge_directory_keep_their_own_windows(meta: LocalMeta) -> None:
@@ -30,21 +30,21 @@ async def test_readers_of_a_huge_directory_keep_their_own_windows(meta: LocalMet
     calls = SnapshotCalls(files, meta)
 
     async def read(step: int) -> list[bytes]:
-        found, cookie = [], 2
+        names, cookie = [], 2
         while items := (await calls.readdir(ROOT, 0, cookie, plus=True))[:step]:
-            found += [item.name for item in items]
+            names += [item.name for item in items]
             cookie = items[-1].cookie
             await asyncio.sleep(0)
-        return found
+        return names
 
     assert await asyncio.gather(read(3), read(7), read(20)) == [NAMES] * 3
     assert meta.counts["readdir"] <= 3 * (len(NAMES) / 50 + 3)
     assert not files.cache.handles.dirs
-    await asyncio.gather(*(calls.readdir(ROOT, 0, 200, plus=True) for _ in range(LISTINGS_MAX + 5)))  # these give up
+    await asyncio.gather(*(calls.readdir(ROOT, 0, 200, plus=True) for _ in range(LISTINGS_MAX + 5)))  # never finished
     assert len(files.cache.handles.dirs) == LISTINGS_MAX
 
 
-async def test_only_the_files_that_were_read_last_stay_open(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_most_recently_read_files_stay_open(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_calls, "FILES_MAX", 2)
     files = mount(meta)
     calls, opened, file = SnapshotCalls(files, meta), [], files.cache.data.file
@@ -55,12 +55,12 @@ async def test_only_the_files_that_were_read_last_stay_open(meta: LocalMeta, mon
     assert opened == [a, b, c, b]
 
 
-def test_kernels_that_can_deadlock_without_opens_keep_them() -> None:
+def test_kernels_that_can_deadlock_without_opens_are_recognized() -> None:
     assert all(map(is_safe_without_opens, ("5.4.0", "6.8.0-51-generic", "6.18.3", "7.3.0-fc")))
     assert not any(map(is_safe_without_opens, ("6.9-rc1", "6.14.0-37-generic", "6.18.2")))
 
 
-async def test_what_the_kernel_can_read_unseen_counts_as_in_use_until_it_forgets_it(meta: LocalMeta) -> None:
+async def test_files_that_the_kernel_has_cached_count_as_in_use_until_forgotten(meta: LocalMeta) -> None:
     files = mount(meta)
     calls, (read, unread, empty) = SnapshotCalls(files, meta), (meta.path(name).ino for name in NAMES[:3])
     for ino in (read, unread):

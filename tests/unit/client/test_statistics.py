@@ -1,4 +1,4 @@
-"""The parts of a mount's statistics, with a time of their own. tests/system/cli/test_cli_profile.py has real mounts."""
+"""The components of a mount's statistics, with simulated time. tests/system/cli/test_cli_profile.py uses real mounts."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def make_meter(uploads: Waits | None = None) -> RequestMeter:
 
 
 def answer(meter: RequestMeter, name: str, duration_s: float, *, uid: int = 0, ended_s: float = 0.0) -> None:
-    """As a driver does."""
+    """Record an answered request, as a driver does."""
     lane, now_s = meter.lanes[name].at_once, ended_s or time.monotonic()
     lane.countdown -= 1
     if lane.countdown <= 0 or duration_s >= meter.record_from_s:
@@ -71,9 +71,9 @@ def test_every_request_of_the_kernel_has_a_group() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("tapped", [False, True])
 def test_counts_and_slow_requests_are_exact_and_the_rest_is_a_fair_sample(tapped: bool) -> None:
-    meter, seen, before = make_meter(), [], [0] * 17
+    meter, tapped_requests, before = make_meter(), [], [0] * 17
     if tapped:
-        meter.tap(seen.append, 0.0)
+        meter.tap(tapped_requests.append, 0.0)
     for number in range(1, 60_001):  # a fixed gap between samples could see only one of the two users
         answer(meter, "getattr", 0.3 if number % 1000 == 0 else 0.0004 if number % 2 else 0.00002, uid=number % 2)
         if number % 7001 == 0 or number == 60_000:
@@ -81,31 +81,31 @@ def test_counts_and_slow_requests_are_exact_and_the_rest_is_a_fair_sample(tapped
             assert sum(counts) == number
             assert all(new >= old for new, old in zip(counts, before, strict=True))
             before = list(counts)
-    assert len(seen) == (60_000 if tapped else 0)
+    assert len(tapped_requests) == (60_000 if tapped else 0)
     assert len(meter.samples) < 1000
-    assert sum(one.weight for one in meter.samples) == 60_000
-    assert [one.weight for one in meter.samples if one.duration_s >= SLOW_S] == [1] * 60
-    assert sum(one.weight for one in meter.samples if one.uid) == pytest.approx(30_000, rel=0.2)
+    assert sum(sample.weight for sample in meter.samples) == 60_000
+    assert [sample.weight for sample in meter.samples if sample.duration_s >= SLOW_S] == [1] * 60
+    assert sum(sample.weight for sample in meter.samples if sample.uid) == pytest.approx(30_000, rel=0.2)
     assert meter.report(0.0).operations["getattr"].sum_s == pytest.approx(60 * 0.3 + 30_000 * 0.00042, rel=0.1)
 
 
-def test_the_gaps_stay_large_under_load_and_shrink_after_it() -> None:
+def test_the_sampling_interval_grows_under_load_and_shrinks_afterwards() -> None:
     meter = make_meter()
     for _ in range(5000):
         answer(meter, "open", 0.00001)
     meter.next_period()
     for _ in range(1000):
         answer(meter, "open", 0.00001, uid=5)
-    assert sum(one.uid == 5 for one in meter.samples) < 15
+    assert sum(sample.uid == 5 for sample in meter.samples) < 15
     meter.next_period()
     meter.next_period()
     for _ in range(8):
         answer(meter, "open", 0.00001, uid=7)
     assert meter.settle() == 6008
-    assert [one.weight for one in meter.samples if one.uid == 7] == [1] * 8
+    assert [sample.weight for sample in meter.samples if sample.uid == 7] == [1] * 8
 
 
-def test_waiting_requests_count_as_cache_misses_and_locks_are_no_hang() -> None:
+def test_waiting_requests_are_cache_misses_and_lock_waits_are_not_hangs() -> None:
     meter = make_meter()
     answer(meter, "lookup", 0.00001)
     meter.begin("a", (meter.lanes["setlkw"].waiting, 10.0, ROOT, None, 0, 0))
@@ -132,7 +132,7 @@ def test_only_requests_that_store_data_wait_for_uploads() -> None:
     uploads.end(second)
     for name in ("fsync", "mkdir"):
         meter.end(name, 8.0, None, 0)
-    assert [(one.duration_s, one.store_s) for one in meter.samples] == [(6.5, 4.5), (6.5, 0.0)]
+    assert [(sample.duration_s, sample.store_s) for sample in meter.samples] == [(6.5, 4.5), (6.5, 0.0)]
 
 
 def refused_url() -> UrlNeeded:
@@ -150,7 +150,7 @@ def refused_url() -> UrlNeeded:
         (refused_url(), 1, 1),
     ],
 )
-def test_what_counts_as_an_error_of_the_store(error: Exception, attempts: int, errors: int) -> None:
+def test_only_real_store_failures_count_as_errors(error: Exception, attempts: int, errors: int) -> None:
     def fail() -> None:
         raise error
 
@@ -174,16 +174,16 @@ async def test_round_trips_leave_out_locks_and_count_a_batch_once() -> None:
     assert (sum(session.round_trips.counts), session.round_trips.sum_s) == (2, 3.0)
 
 
-def test_a_thread_belongs_to_its_process() -> None:
-    found: list[Process | None] = []
-    thread = threading.Thread(target=lambda: found.append(read_process(threading.get_native_id())))
+def test_a_thread_id_resolves_to_its_process() -> None:
+    processes: list[Process | None] = []
+    thread = threading.Thread(target=lambda: processes.append(read_process(threading.get_native_id())))
     thread.start()
     thread.join()
-    assert found == [Process(os.getpid(), Path("/proc/self/comm").read_text().strip())]
+    assert processes == [Process(os.getpid(), Path("/proc/self/comm").read_text().strip())]
     assert read_process(1 << 30) is None
 
 
-def test_a_process_is_read_rarely_but_its_exec_is_noticed_and_its_name_outlives_it() -> None:
+def test_the_process_cache_notices_exec_and_keeps_the_name_after_exit() -> None:
     names = ["sh", "cp"]
     reads: list[int] = []
 
@@ -196,7 +196,7 @@ def test_a_process_is_read_rarely_but_its_exec_is_noticed_and_its_name_outlives_
     assert len(reads) < 10
 
 
-async def test_paths_outlast_removals_and_a_lost_connection() -> None:
+async def test_inode_paths_survive_removals_and_a_lost_connection() -> None:
     dirs = DirCache()
     for parent, name, ino, kind in (
         (ROOT, b"d", 2, DIRECTORY),
@@ -227,7 +227,7 @@ async def test_a_name_that_is_in_doubt_still_gives_its_path() -> None:
 
 
 @pytest.mark.full
-async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
+async def test_a_profile_reports_the_shorter_span_when_the_sample_ring_is_full() -> None:
     meter, batches, now_s = make_meter(), [], time.monotonic()
     for number in reversed(range(SAMPLES_MAX + 10_000)):
         answer(meter, "open", 0.01, ended_s=now_s - number / 100)
@@ -240,7 +240,7 @@ async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
     assert SAMPLES_MAX / 100 - 1 < (until_ns - since_ns) / 1e9 < SAMPLES_MAX / 100 + 90
 
 
-def test_only_the_time_within_the_span_counts() -> None:
+def test_time_usage_counts_only_the_time_within_the_span() -> None:
     hanging = LoggedOperation(0, "fsync", "waiting", 40.0, 10.0, 30.0, 1, "db", 0, "/mnt/f", "", 0)
     fast = LoggedOperation(35 * 10**9, "lookup", "ok", 0.001, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0, 1000)
     lock = LoggedOperation(35 * 10**9, "setlkw", "ok", 2.0, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0)
@@ -262,8 +262,8 @@ def test_only_the_time_within_the_span_counts() -> None:
         (Filter(path="/mnt/ab"), ["rename"]),
     ],
 )
-async def test_filters(wanted: Filter, selected: list[str]) -> None:
-    meter, found, now_s = make_meter(), [], time.monotonic()
+async def test_each_filter_selects_the_matching_operations(wanted: Filter, selected: list[str]) -> None:
+    meter, names, now_s = make_meter(), [], time.monotonic()
     for name, duration_s, request, uid, pid, code in (
         ("getxattr", 0.1, SimpleNamespace(name=b"a"), 0, 0, errno.ENODATA),
         ("opendir", 0.1, None, 0, os.getpid(), 0),
@@ -274,13 +274,13 @@ async def test_filters(wanted: Filter, selected: list[str]) -> None:
         meter.end(name, now_s, None, code)
 
     async def send(batch: OperationBatch) -> None:
-        found.extend(one.operation for one in batch.operations)
+        names.extend(entry.operation for entry in batch.operations)
 
     await OperationLog(statistics_of(meter), wanted, send).recent(600)
-    assert found == selected
+    assert names == selected
 
 
-async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None:
+async def test_reports_are_sent_at_start_periodically_and_on_each_new_stream() -> None:
     clock, meter = ManualClock(), make_meter()
     service = FakeMeta()
     await service.start()
@@ -291,7 +291,7 @@ async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None
         statistics.requests = meter
 
         def reports(stream: int) -> list[MountReport]:
-            frames = [frame for one in service.streams[stream : stream + 1] for frame in one.frames]
+            frames = [frame for connection in service.streams[stream : stream + 1] for frame in connection.frames]
             return [MountReport.FromString(frame.report) for frame in frames if frame.report]
 
         await until(lambda: meta.connected)
@@ -300,7 +300,7 @@ async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None
         answer(meter, "open", 0.001)
         clock.advance(5.0)
         await until(lambda: len(reports(0)) == 2, "the next report")
-        assert [list(one.operations) for one in reports(0)] == [[], ["open"]]
+        assert [list(report.operations) for report in reports(0)] == [[], ["open"]]
         assert (reports(0)[1].mountpoint, reports(0)[1].ByteSize() < 400) == ("/mnt/\ufffd", True)
         service.streams[0].end()
         await until(lambda: reports(1), "a report on the new stream")
@@ -316,7 +316,7 @@ def question(**fields: object) -> bytes:
     return json.dumps({"ask": "follow", "filter": Filter()} | fields).encode() + b"\n"
 
 
-async def test_a_stalled_reader_costs_nothing_and_learns_what_it_has_missed(
+async def test_a_stalled_log_reader_pauses_recording_and_is_told_how_much_it_missed(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(operation_log, "PAUSE_S", 0.001)
@@ -349,7 +349,7 @@ async def test_a_hanging_request_is_shown_once_and_again_when_it_ends(monkeypatc
     meter, results = make_meter(), []
 
     async def send(batch: OperationBatch) -> None:
-        results.extend(one.result for one in batch.operations)
+        results.extend(entry.result for entry in batch.operations)
 
     meter.begin("key", (meter.lanes["fsync"].waiting, time.monotonic() - 5, ROOT, None, 0, 0))
     following = asyncio.create_task(OperationLog(statistics_of(meter), Filter(from_s=2.0), send).follow())
@@ -368,14 +368,14 @@ async def test_a_hanging_request_is_shown_once_and_again_when_it_ends(monkeypatc
     [b"\n", b"[]\n", b"[" * 50_000 + b"\n", b"x" * 70_000, question(filter=[0] * 9), question(filter=[(), "", 0, "", "x"])],
     ids=range(6),
 )
-async def test_a_bad_question_costs_only_its_connection(home: Path, asked: bytes) -> None:
+async def test_a_malformed_query_closes_only_its_own_connection(home: Path, asked: bytes) -> None:
     meter = make_meter()
     async with endpoint.serving(home / "socket", statistics_of(meter)):
-        for sent, is_answered in ((asked, False), (question(ask="recent", seconds=1), True)):
+        for query, is_answered in ((asked, False), (question(ask="recent", seconds=1), True)):
             reader, writer = await asyncio.open_unix_connection(home / "socket")
-            writer.write(sent)
-            (said,) = await asyncio.gather(reader.read(), return_exceptions=True)
-            assert (isinstance(said, bytes) and bool(said)) == is_answered
+            writer.write(query)
+            (reply,) = await asyncio.gather(reader.read(), return_exceptions=True)
+            assert (isinstance(reply, bytes) and bool(reply)) == is_answered
             writer.close()
     assert meter.record_from_s == SLOW_S
 
@@ -394,7 +394,7 @@ POD = "0a1b2c3d-1111-2222-3333-444455556666"
         ("0::/user.slice/job_3", "MY_SLURM_JOB_ID=1\0SLURM_JOB_ID=secret\0", ""),
     ],
 )
-def test_the_job_of_a_process(tmp_path: Path, cgroup: str, environ: str, job: str) -> None:
+def test_a_job_or_pod_is_identified_from_the_cgroup_or_environment(tmp_path: Path, cgroup: str, environ: str, job: str) -> None:
     assert not job_of(str(tmp_path))  # the process has ended
     (tmp_path / "cgroup").write_text(cgroup)
     (tmp_path / "environ").write_text(environ)

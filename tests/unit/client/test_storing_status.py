@@ -1,4 +1,4 @@
-"""What `keelfs umount` hears from a mount (storing_status.py)."""
+"""The progress that a mount reports to `keelfs umount` (storing_status.py)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def client(settled: asyncio.Future[None] | None = None, dirty: int = 0) -> Any:
 
 
 @pytest.mark.parametrize("waiting", ["the mounted volume", "an attached one", "one that is closing"])
-async def test_all_is_stored_only_when_the_servers_have_every_change(
+async def test_the_status_is_done_only_when_the_servers_have_every_change(
     home: Path, monkeypatch: pytest.MonkeyPatch, waiting: str
 ) -> None:
     monkeypatch.setattr(storing_status, "INTERVAL_S", 0.01)
@@ -47,7 +47,7 @@ async def test_all_is_stored_only_when_the_servers_have_every_change(
 
 
 @pytest.mark.parametrize(("failed", "lost"), [(1, False), (0, True)])
-async def test_changes_of_mappings_that_are_not_stored_are_reported(home: Path, failed: int, lost: bool) -> None:
+async def test_unstored_changes_to_mapped_files_are_reported(home: Path, failed: int, lost: bool) -> None:
     top = client()
     top.files.copies = Mock(write_back=AsyncMock(return_value=failed), has_lost=lost)
     async with storing_status.StoringStatus(top).serving(home / "socket"):

@@ -1,4 +1,4 @@
-"""The URL of a volume: what is understood, what is refused and why, and that writing and reading agree."""
+"""Parsing and formatting volume URLs, and parsing volume settings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.base.errors import ClientError
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.objects.volume_settings import VolumeSettings
 
-UNDERSTOOD = [
+VALID = [
     ("keel://h/v", VolumeUrl((Address("h", 7420),), "v")),
     ("keel://h:1/v/", VolumeUrl((Address("h", 1),), "v")),
     ("keel://10.0.0.1:7420,b.example:7421/data", VolumeUrl((Address("10.0.0.1"), Address("b.example", 7421)), "data")),
@@ -55,20 +55,20 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("text", "url"), UNDERSTOOD)
-def test_understood(text: str, url: VolumeUrl) -> None:
+@pytest.mark.parametrize(("text", "url"), VALID)
+def test_valid_urls_are_parsed(text: str, url: VolumeUrl) -> None:
     assert VolumeUrl.parse(text) == url
     assert VolumeUrl.parse(str(url)) == url
 
 
 @pytest.mark.parametrize(("text", "why"), REFUSED)
-def test_refused_with_the_reason_and_an_example(text: str, why: str) -> None:
+def test_invalid_urls_are_refused_with_a_reason_and_an_example(text: str, why: str) -> None:
     with pytest.raises(ClientError, match=why) as refused:
         VolumeUrl.parse(text)
     assert "keel://127.0.0.1:7420/data" in str(refused.value)
 
 
-def test_a_secret_in_the_url_is_refused_and_not_repeated() -> None:
+def test_a_secret_in_the_url_is_refused_and_not_echoed() -> None:
     with pytest.raises(ClientError, match="must not contain credentials") as refused:
         VolumeUrl.parse("keel://me:hunter2@h:1/v")
     assert "hunter2" not in str(refused.value)
@@ -87,7 +87,7 @@ _host = st.one_of(
     st.from_regex(r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"),
     st.lists(_part, max_size=4),
 )
-def test_what_is_written_is_read_back(addresses: list[Address], volume: str, parts: list[bytes]) -> None:
+def test_urls_round_trip_through_text(addresses: list[Address], volume: str, parts: list[bytes]) -> None:
     url = VolumeUrl(tuple(addresses), volume, b"/".join(parts))
     assert VolumeUrl.parse(str(url)) == url
 
@@ -113,6 +113,6 @@ def test_settings_are_read_and_unknown_ones_kept() -> None:
         " " * 70000,
     ],
 )
-def test_settings_that_cannot_be_relied_on_are_refused(text: str) -> None:
+def test_invalid_volume_settings_are_refused(text: str) -> None:
     with pytest.raises(ClientError, match="settings cannot be used"):
         VolumeSettings.parse(text)

@@ -1,4 +1,4 @@
-"""An event loop whose time jumps to the next timer. Tests of policies run on it at once, and the same way each time."""
+"""An event loop whose time jumps to the next timer, so that tests of timing run instantly and deterministically."""
 
 from __future__ import annotations
 

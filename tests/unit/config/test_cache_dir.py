@@ -13,7 +13,7 @@ from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.config import cache_dir, settings
 
 
-def test_networks_memory_and_planted_names_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_cache_dir_skips_nfs_tmpfs_and_planted_symlinks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     places = [tmp_path / kind for kind in ("nfs4", "tmpfs", "xfs", "ext4")]
     for place in places:
         place.mkdir()
@@ -26,7 +26,7 @@ def test_networks_memory_and_planted_names_are_skipped(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("is_link", [False, True])
-async def test_a_name_that_is_taken_after_a_clean_up_gives_and_gets_no_blocks(
+async def test_a_cache_dir_replaced_by_an_attacker_is_neither_read_nor_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_link: bool
 ) -> None:
     name, planted = tmp_path / "cache", tmp_path / "planted"

@@ -1,4 +1,4 @@
-"""Who follows a symbolic link that is stored in a volume."""
+"""When commands follow a symbolic link that is stored in a volume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recognising the process of a mount."""
+"""Identifying the process of a mount."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from keelfs.config import mounted
 from keelfs.config.mounted import MountRecord
 
 
-def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its command line does not tell: any program may import KeelFS and mount, and another may get its number later."""
+def test_a_mount_process_is_identified_by_its_start_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the command line nor the pid is enough: any program may import KeelFS and mount, and pids are reused."""
     monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
     record = MountRecord(tmp_path / "mnt")
     assert record.pid() is None
@@ -33,8 +33,8 @@ def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: p
         other.communicate(b"\n")
 
 
-def test_a_mount_of_another_pid_namespace_is_not_taken_for_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`umount` in a container aborted the mount of the whole host, because it could not see its process."""
+def test_a_mount_in_another_pid_namespace_is_not_considered_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: `umount` in a container aborted the host's mount, because it could not see the mount's process."""
     monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
     (record := MountRecord(tmp_path / "mnt")).write("keel://here/volume", ConnectionSecurity())
     [path] = tmp_path.glob("*.json")

@@ -1,4 +1,4 @@
-"""A server on this machine that was given no certificates makes them, and only its own user gets in."""
+"""A local server that was given no certificates creates its own, and only the user who started it can connect."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def made() -> Note:
+def create_certificates() -> Note:
     own_certificates.of_node("server")
     return own_certificates.own_note()
 
 
 def test_a_command_finds_the_credentials_of_a_server_by_its_address(home: Path) -> None:
-    note = made()
+    note = create_certificates()
     own_certificates.remember([ADDRESS], note)
     assert read_settings().tls_files([ADDRESS]) == note.files
     assert read_settings().tls_files(["127.0.0.1:1"]) is None
@@ -47,16 +47,16 @@ def test_a_command_finds_the_credentials_of_a_server_by_its_address(home: Path) 
     assert read_settings().tls_files([ADDRESS]) is None
 
 
-def test_options_and_the_environment_take_precedence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    own_certificates.remember([ADDRESS], made())
+def test_the_environment_overrides_remembered_credentials(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    own_certificates.remember([ADDRESS], create_certificates())
     monkeypatch.setenv("KEELFS_TLS_CA", "/other/ca.crt")
     files = read_settings().tls_files([ADDRESS])
     assert files is not None
     assert files.ca == Path("/other/ca.crt")
 
 
-def test_only_the_owner_reads_the_keys(home: Path) -> None:
-    made()
+def test_generated_keys_are_readable_only_by_their_owner(home: Path) -> None:
+    create_certificates()
     keys = list(own_certificates.authority().glob("*.key"))
     assert len(keys) == 3
     assert {stat.S_IMODE(key.stat().st_mode) for key in keys} == {0o600}
@@ -75,29 +75,29 @@ def test_a_second_start_keeps_the_files_and_renews_expiring_certificates(home: P
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"tls_ca": 1}', '{"other": "x"}'])
-def test_a_damaged_note_is_no_note(home: Path, text: str) -> None:
-    own_certificates.remember([ADDRESS], made())
+def test_a_damaged_credentials_note_is_ignored(home: Path, text: str) -> None:
+    own_certificates.remember([ADDRESS], create_certificates())
     (home / ".config/keelfs/servers" / ADDRESS).write_text(text)
     assert own_certificates.remembered([ADDRESS]) is None
 
 
-def test_notes_of_servers_whose_files_are_gone_are_removed(home: Path) -> None:
+def test_credentials_notes_with_missing_certificates_are_removed(home: Path) -> None:
     own_certificates.remember([ADDRESS], Note("/gone/ca.crt", "/gone/admin.crt", "/gone/admin.key"))
     assert own_certificates.remembered([ADDRESS]) is None
-    own_certificates.remember(["127.0.0.1:1"], made())
+    own_certificates.remember(["127.0.0.1:1"], create_certificates())
     assert [path.name for path in (home / ".config/keelfs/servers").iterdir()] == ["127.0.0.1:1"]
 
 
-def test_servers_that_start_together_make_one_authority(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    both = threading.Barrier(2)
+def test_servers_that_start_together_create_one_ca(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    barrier = threading.Barrier(2)
     make_ca = certificates.make_ca
 
-    def slowly(directory: Path) -> Path:
-        with contextlib.suppress(threading.BrokenBarrierError):  # the other one waits for its turn
-            both.wait(0.2)
+    def slow_make_ca(directory: Path) -> Path:
+        with contextlib.suppress(threading.BrokenBarrierError):  # times out, because the other server waits for the lock
+            barrier.wait(0.2)
         return make_ca(directory)
 
-    monkeypatch.setattr(certificates, "make_ca", slowly)
+    monkeypatch.setattr(certificates, "make_ca", slow_make_ca)
     with ThreadPoolExecutor(2) as servers:
         first, second = servers.map(own_certificates.of_node, ("server", "server"))
     assert first == second
@@ -110,7 +110,7 @@ def test_a_server_starts_for_a_user_whose_home_cannot_be_read(home: Path) -> Non
 
 
 def test_a_start_does_not_read_the_notes_of_all_earlier_servers(home: Path) -> None:
-    note = made()
+    note = create_certificates()
     own_certificates.remember([f"127.0.0.1:{port}" for port in range(1000, 1500)], note)
     with mock.patch("json.loads", wraps=json.loads) as parsed:
         own_certificates.remember([ADDRESS], note)

@@ -1,4 +1,4 @@
-"""A directory at a name that others can guess is used only when it is the user's own."""
+"""A directory with a predictable name is used only if it is private to the user."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from keelfs.base.errors import ClientError
 from keelfs.config.runtime_dir import private_dir, runtime_dir
 
 
-def test_it_is_made_for_its_user_alone_and_found_again(tmp_path: Path) -> None:
-    made = private_dir(tmp_path / "keelfs")
-    assert made.stat().st_mode & 0o777 == 0o700
-    assert private_dir(made) == made
+def test_private_dir_is_created_with_mode_0700_and_reused(tmp_path: Path) -> None:
+    directory = private_dir(tmp_path / "keelfs")
+    assert directory.stat().st_mode & 0o777 == 0o700
+    assert private_dir(directory) == directory
 
 
 def test_a_planted_symbolic_link_is_refused(tmp_path: Path) -> None:
@@ -25,7 +25,9 @@ def test_a_planted_symbolic_link_is_refused(tmp_path: Path) -> None:
     assert os.listdir(tmp_path / "theirs") == []
 
 
-def test_a_directory_that_is_open_to_others_or_anothers_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_dir_refuses_a_world_writable_directory_or_another_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "open").mkdir()
     (tmp_path / "open").chmod(0o777)
     with pytest.raises(ClientError, match="only you can access"):
@@ -36,7 +38,7 @@ def test_a_directory_that_is_open_to_others_or_anothers_is_refused(tmp_path: Pat
         private_dir(tmp_path / "theirs")
 
 
-def test_without_a_login_it_is_below_tmp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runtime_dir_falls_back_to_tmp_without_xdg_runtime_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
     (tmp_path / "keelfs-4711").symlink_to(tmp_path)

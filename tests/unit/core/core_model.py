@@ -1,7 +1,7 @@
-"""A naive POSIX tree, written without a look at the core: Python objects, dicts, and one rule after the other.
+"""A naive reference model of a POSIX tree, written independently of the core with plain objects and dicts.
 
-A file's bytes are a dict from position to (slice, byte of the slice). Failures are errno numbers returned as `No`. Times
-are what the caller says now is.
+A file's contents are a dict from position to (slice, offset in the slice). A failed call raises `No` with an errno. The caller
+supplies the current time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class User:
     groups: tuple[int, ...] = ()
 
 
-#: Who may what: "u", "g", "m", "o" as in a mode and the mask, "u1000" and "g1000" by name. Empty: there is no list.
+#: Permission bits by ACL entry: "u" (owner), "g" (owning group), "m" (mask), "o" (others), and "u1000" or "g1000" for a
+#: named user or group. An empty dict means that there is no ACL.
 Acl = dict[str, int]
 
 
@@ -34,11 +35,14 @@ def bits_of(acl: Acl) -> int:
     return acl["u"] << 6 | acl.get("m", acl["g"]) << 3 | acl["o"]
 
 
-def cut(acl: Acl, perm: int, keep: int) -> Acl:
-    """The list with what a mode says: of its own bits, those of `keep` stay where `perm` has them too."""
+def apply_mode(acl: Acl, perm: int, keep: int) -> Acl:
+    """Return the ACL with the mode `perm` applied to its owner, group (or mask) and other entries.
+
+    With `keep=7` the entries are intersected with the mode, as on create. With `keep=0` they are replaced, as by chmod.
+    """
     group = "m" if "m" in acl else "g"
-    said = {"u": perm >> 6 & 7, group: perm >> 3 & 7, "o": perm & 7}
-    return {who: said[who] & (mine | ~keep) if who in said else mine for who, mine in acl.items()}
+    mode_bits = {"u": perm >> 6 & 7, group: perm >> 3 & 7, "o": perm & 7}
+    return {tag: mode_bits[tag] & (entry_bits | ~keep) if tag in mode_bits else entry_bits for tag, entry_bits in acl.items()}
 
 
 @dataclass(eq=False)
@@ -71,17 +75,17 @@ class Node:
         if user.uid == 0:
             return self.is_dir or not bits & 1 or self.perm & 0o111 != 0
         if user.uid != self.uid and self.acl and self.perm & 0o070:
-            return self.listed(user, bits)
+            return self.acl_allows(user, bits)
         shift = 6 if user.uid == self.uid else 3 if self.gid in (user.gid, *user.groups) else 0
         return (self.perm >> shift) & bits == bits
 
-    def listed(self, user: User, bits: int) -> bool:
-        rights = {who: perm & self.acl["m"] for who, perm in self.acl.items() if who not in ("u", "m", "o")}
-        mine = [f"g{gid}" for gid in (user.gid, *user.groups)] + ["g"] * (self.gid in (user.gid, *user.groups))
+    def acl_allows(self, user: User, bits: int) -> bool:
+        rights = {tag: perm & self.acl["m"] for tag, perm in self.acl.items() if tag not in ("u", "m", "o")}
+        group_tags = [f"g{gid}" for gid in (user.gid, *user.groups)] + ["g"] * (self.gid in (user.gid, *user.groups))
         if f"u{user.uid}" in rights:
             return rights[f"u{user.uid}"] & bits == bits
-        if any(who in rights for who in mine):
-            return any(rights[who] & bits == bits for who in mine if who in rights)
+        if any(tag in rights for tag in group_tags):
+            return any(rights[tag] & bits == bits for tag in group_tags if tag in rights)
         return self.acl["o"] & bits == bits
 
 
@@ -90,10 +94,10 @@ class Tree:
         self.root = Node(stat.S_IFDIR, perm, 0, 0, now, ino, size=4096)
         self.nodes = [self.root]
 
-    # --- counting by looking everywhere -------------------------------------------------------------------------------
+    # --- queries by exhaustive search -------------------------------------------------------------------------------
 
     def places(self, node: Node) -> list[tuple[Node, bytes]]:
-        return [(one, name) for one in self.nodes for name, child in one.names.items() if child is node]
+        return [(parent, name) for parent in self.nodes for name, child in parent.names.items() if child is node]
 
     def alive(self, directory: Node) -> bool:
         return directory is self.root or bool(self.places(directory))
@@ -104,14 +108,14 @@ class Tree:
         return 2 + sum(child.is_dir for child in node.names.values()) if self.alive(node) else 0
 
     def inside(self, node: Node, maybe_above: Node) -> bool:
-        one: Node | None = node
-        while one is not None:
-            if one is maybe_above:
+        ancestor: Node | None = node
+        while ancestor is not None:
+            if ancestor is maybe_above:
                 return True
-            one = next((parent for parent, _ in self.places(one)), None) if one.is_dir else None
+            ancestor = next((parent for parent, _ in self.places(ancestor)), None) if ancestor.is_dir else None
         return False
 
-    # --- finding ------------------------------------------------------------------------------------------------------
+    # --- checks ------------------------------------------------------------------------------------------------------
 
     def enter(self, directory: Node, user: User) -> None:
         if not directory.is_dir:
@@ -133,7 +137,7 @@ class Tree:
         if not directory.may(user, 3):
             raise No(errno.EACCES)
 
-    def check_take(self, directory: Node, victim: Node, user: User) -> None:
+    def check_remove(self, directory: Node, victim: Node, user: User) -> None:
         if not directory.may(user, 3):
             raise No(errno.EACCES)
         if directory.perm & stat.S_ISVTX and user.uid and user.uid not in (victim.uid, directory.uid):
@@ -141,91 +145,91 @@ class Tree:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def make(self, where: Node, name: bytes, kind: int, perm: int, user: User, now: int, target: bytes = b"") -> Node:
+    def make(self, parent: Node, name: bytes, kind: int, perm: int, user: User, now: int, target: bytes = b"") -> Node:
         """mkdir, mknod, symlink, and create with O_EXCL."""
-        self.enter(where, user)
+        self.enter(parent, user)
         self.check_name(name, errno.EEXIST, errno.EEXIST)
-        if name in where.names:
+        if name in parent.names:
             raise No(errno.EEXIST)
-        self.check_add(where, user)
-        return self.born(where, name, kind, perm, user, now, target)
+        self.check_add(parent, user)
+        return self.add_node(parent, name, kind, perm, user, now, target)
 
-    def create(self, where: Node, name: bytes, perm: int, user: User, now: int) -> tuple[Node, bool]:
-        self.enter(where, user)
+    def create(self, parent: Node, name: bytes, perm: int, user: User, now: int) -> tuple[Node, bool]:
+        self.enter(parent, user)
         self.check_name(name, errno.EISDIR, errno.EISDIR)
-        there = where.names.get(name)
-        if there is not None:
-            if there.is_dir:
+        existing = parent.names.get(name)
+        if existing is not None:
+            if existing.is_dir:
                 raise No(errno.EISDIR)
-            if there.kind == stat.S_IFLNK:
+            if existing.kind == stat.S_IFLNK:
                 raise No(errno.ELOOP)
-            return there, True
-        self.check_add(where, user)
-        return self.born(where, name, stat.S_IFREG, perm, user, now), False
+            return existing, True
+        self.check_add(parent, user)
+        return self.add_node(parent, name, stat.S_IFREG, perm, user, now), False
 
-    def born(self, where: Node, name: bytes, kind: int, perm: int, user: User, now: int, target: bytes = b"") -> Node:
+    def add_node(self, parent: Node, name: bytes, kind: int, perm: int, user: User, now: int, target: bytes = b"") -> Node:
         node = Node(kind, perm, user.uid, user.gid, now, target=target, size=len(target))
         if kind == stat.S_IFDIR:
             node.size = 4096
-        if where.perm & stat.S_ISGID:
-            node.gid = where.gid
+        if parent.perm & stat.S_ISGID:
+            node.gid = parent.gid
             if node.is_dir:
                 node.perm |= stat.S_ISGID
-            elif perm & 0o2010 == 0o2010 and user.uid and where.gid not in (user.gid, *user.groups):
+            elif perm & 0o2010 == 0o2010 and user.uid and parent.gid not in (user.gid, *user.groups):
                 node.perm &= ~stat.S_ISGID
-        if where.default and kind != stat.S_IFLNK:
-            mine = cut(where.default, node.perm, 7)
-            node.perm = node.perm & ~0o777 | bits_of(mine)
-            node.acl = mine if "m" in mine else {}
-            node.default = where.default if node.is_dir else {}
+        if parent.default and kind != stat.S_IFLNK:
+            inherited = apply_mode(parent.default, node.perm, 7)
+            node.perm = node.perm & ~0o777 | bits_of(inherited)
+            node.acl = inherited if "m" in inherited else {}
+            node.default = parent.default if node.is_dir else {}
         self.nodes.append(node)
-        where.names[name] = node
-        where.mtime = where.ctime = now
+        parent.names[name] = node
+        parent.mtime = parent.ctime = now
         return node
 
-    def link(self, node: Node, where: Node, name: bytes, user: User, now: int) -> None:
-        self.enter(where, user)
+    def link(self, node: Node, parent: Node, name: bytes, user: User, now: int) -> None:
+        self.enter(parent, user)
         self.check_name(name, errno.EEXIST, errno.EEXIST)
-        if name in where.names:
+        if name in parent.names:
             raise No(errno.EEXIST)
-        self.check_add(where, user)
+        self.check_add(parent, user)
         if node.is_dir:
             raise No(errno.EPERM)
         if not self.nlink(node):
             raise No(errno.ENOENT)
-        where.names[name] = node
-        node.ctime = where.mtime = where.ctime = now
+        parent.names[name] = node
+        node.ctime = parent.mtime = parent.ctime = now
 
-    def unlink(self, where: Node, name: bytes, user: User, now: int) -> Node:
-        self.enter(where, user)
+    def unlink(self, parent: Node, name: bytes, user: User, now: int) -> Node:
+        self.enter(parent, user)
         self.check_name(name, errno.EISDIR, errno.EISDIR)
-        node = where.names.get(name)
+        node = parent.names.get(name)
         if node is None:
             raise No(errno.ENOENT)
-        self.check_take(where, node, user)
+        self.check_remove(parent, node, user)
         if node.is_dir:
             raise No(errno.EISDIR)
-        del where.names[name]
-        node.ctime = where.mtime = where.ctime = now
+        del parent.names[name]
+        node.ctime = parent.mtime = parent.ctime = now
         return node
 
-    def rmdir(self, where: Node, name: bytes, user: User, now: int) -> Node:
-        self.enter(where, user)
+    def rmdir(self, parent: Node, name: bytes, user: User, now: int) -> Node:
+        self.enter(parent, user)
         self.check_name(name, errno.EINVAL, errno.ENOTEMPTY)
-        node = where.names.get(name)
+        node = parent.names.get(name)
         if node is None:
             raise No(errno.ENOENT)
-        self.check_take(where, node, user)
+        self.check_remove(parent, node, user)
         if not node.is_dir:
             raise No(errno.ENOTDIR)
         if node.names:
             raise No(errno.ENOTEMPTY)
-        del where.names[name]
-        node.ctime = where.mtime = where.ctime = now
+        del parent.names[name]
+        node.ctime = parent.mtime = parent.ctime = now
         return node
 
     def rename(self, old: Node, name: bytes, new: Node, name2: bytes, flags: int, user: User, now: int) -> Node | None:
-        """What was left in place of the old name, if that was asked for."""
+        """Rename as renameat2(2) does. Return the whiteout at the old name if RENAME_WHITEOUT created one, otherwise None."""
         whiteout, flags = flags & 4, flags & 3
         if flags == 3 or (whiteout and flags == 2):
             raise No(errno.EINVAL)
@@ -240,40 +244,40 @@ class Tree:
         if node is None:
             raise No(errno.ENOENT)
         self.check_name(name2, 0, 0)
-        there = new.names.get(name2)
-        if flags == 1 and there is not None:
+        existing = new.names.get(name2)
+        if flags == 1 and existing is not None:
             raise No(errno.EEXIST)
-        if flags == 2 and there is None:
+        if flags == 2 and existing is None:
             raise No(errno.ENOENT)
         if old is not new and node.is_dir and self.inside(new, node):
             raise No(errno.EINVAL)
-        if old is not new and there is not None and there.is_dir and self.inside(old, there):
+        if old is not new and existing is not None and existing.is_dir and self.inside(old, existing):
             raise No(errno.EINVAL if flags == 2 else errno.ENOTEMPTY)
-        if node is there:
+        if node is existing:
             return None
-        self.check_take(old, node, user)
-        if there is None:
+        self.check_remove(old, node, user)
+        if existing is None:
             self.check_add(new, user)
         else:
-            self.check_take(new, there, user)
-            if flags != 2 and node.is_dir != there.is_dir:
+            self.check_remove(new, existing, user)
+            if flags != 2 and node.is_dir != existing.is_dir:
                 raise No(errno.ENOTDIR if node.is_dir else errno.EISDIR)
-        for one in (node, there if flags == 2 else None):
-            if old is not new and one is not None and one.is_dir and not one.may(user, 2):
+        for reparented in (node, existing if flags == 2 else None):
+            if old is not new and reparented is not None and reparented.is_dir and not reparented.may(user, 2):
                 raise No(errno.EACCES)
-        if flags != 2 and there is not None and there.names:
+        if flags != 2 and existing is not None and existing.names:
             raise No(errno.ENOTEMPTY)
-        for one in (old, new):
-            one.mtime = one.ctime = now
-        for moved in (node, there):
+        for parent in (old, new):
+            parent.mtime = parent.ctime = now
+        for moved in (node, existing):
             if moved is not None:
                 moved.ctime = now
         new.names[name2] = node
-        if flags == 2 and there is not None:
-            old.names[name] = there
+        if flags == 2 and existing is not None:
+            old.names[name] = existing
         else:
             del old.names[name]
-        return self.born(old, name, stat.S_IFCHR, 0, user, now) if whiteout else None
+        return self.add_node(old, name, stat.S_IFCHR, 0, user, now) if whiteout else None
 
     def chmod(self, node: Node, perm: int, user: User, now: int) -> None:
         if user.uid not in (0, node.uid):
@@ -283,7 +287,7 @@ class Tree:
         if user.uid and node.gid not in (user.gid, *user.groups):
             perm &= ~stat.S_ISGID
         node.perm = perm
-        node.acl = cut(node.acl, perm, 0)
+        node.acl = apply_mode(node.acl, perm, 0)
         node.ctime = now
 
     def chown(self, node: Node, uid: int, gid: int, user: User, now: int) -> None:
@@ -310,7 +314,7 @@ class Tree:
             node.perm &= ~stat.S_ISUID
             if node.perm & 0o010:
                 node.perm &= ~stat.S_ISGID
-        node.bytes = {at: what for at, what in node.bytes.items() if at < size}
+        node.bytes = {at: source for at, source in node.bytes.items() if at < size}
         node.size = size
         node.mtime = node.ctime = now
 

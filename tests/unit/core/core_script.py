@@ -1,4 +1,4 @@
-"""The language of the golden scenarios: one command a line, one line of result.
+"""The script language of the golden scenarios: each line is a command, and yields one line of output.
 
 Paths are absolute; `#7` is inode 7; `x*256` in a name is 256 times x, `\\0` a NUL, and a word of two quotes is empty.
 `as 1000:1000,2000` makes what follows enforce permissions for that user; `as root` enforces for root; `as kernel`
@@ -44,7 +44,7 @@ LETTERS = {value >> 12: name for name, value in TYPES.items()}
 def expand(word: str) -> bytes:
     if word == '""':
         return b""
-    word = re.sub(r"(.)\*(\d+)", lambda found: found[1] * int(found[2]), word)
+    word = re.sub(r"(.)\*(\d+)", lambda match: match[1] * int(match[2]), word)
     return word.replace("\\0", "\0").encode()
 
 
@@ -56,9 +56,9 @@ class Script:
         self.item: tuple[int, int] | None = None
 
     def run(self, line: str) -> str:
-        """The answer to a command, and after `!!` each invariant that is broken."""
+        """Run a command and return its output, followed by `!!` and a description for each broken invariant."""
         answer = self.run_unchecked(line)
-        return answer + "".join(f" !! {one}" for one in invariants.check(self.world.txn))
+        return answer + "".join(f" !! {violation}" for violation in invariants.check(self.world.txn))
 
     def run_unchecked(self, line: str) -> str:
         verb, *words = line.split()
@@ -68,7 +68,7 @@ class Script:
         except FsError as refusal:
             return errno.errorcode[refusal.errno]
 
-    # --- finding ------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def ino(self, path: str) -> Ino:
         if path.startswith("#"):
@@ -79,7 +79,7 @@ class Script:
         return reads.getattr(self.world.txn, self.ino(path))
 
     def place(self, path: str) -> tuple[Ino, bytes]:
-        """Directory and name; the directory may be `#7`, and what is behind its last slash is the name."""
+        """Split a path at its last slash into the parent's inode and the name. The parent may be written as `#7`."""
         parent, _, name = path.rpartition("/")
         return self.ino(parent or "/"), expand(name or '""')
 
@@ -116,15 +116,15 @@ class Script:
         kind = LETTERS[inode.mode >> 12]
         return f"#{inode.ino} {kind} {inode.mode & 0o7777:04o} {inode.uid}:{inode.gid} nlink={inode.nlink} size={inode.size}"
 
-    # --- who and when -------------------------------------------------------------------------------------------------
+    # --- callers and sessions -------------------------------------------------------------------------------------------------
 
-    def do_as(self, who: str) -> str:
-        if who == "kernel":
+    def do_as(self, caller: str) -> str:
+        if caller == "kernel":
             self.cred = ROOT
-        elif who == "root":
+        elif caller == "root":
             self.cred = Cred(0, 0)
         else:
-            uid, gid, *groups = (int(number) for number in re.split("[:,]", who))
+            uid, gid, *groups = (int(number) for number in re.split("[:,]", caller))
             self.cred = Cred(uid, gid, tuple(groups))
         return "ok"
 
@@ -152,9 +152,9 @@ class Script:
 
     # --- names --------------------------------------------------------------------------------------------------------
 
-    def do_create(self, path: str, mode: str, how: str = "", ino: str = "0") -> str:
+    def do_create(self, path: str, mode: str, option: str = "", ino: str = "0") -> str:
         parent, name = self.place(path)
-        return self.answer(e.Create(parent, name, int(mode, 8), self.umask, how == "excl", self.cred, int(ino)))
+        return self.answer(e.Create(parent, name, int(mode, 8), self.umask, option == "excl", self.cred, int(ino)))
 
     def do_tmpfile(self, path: str, mode: str) -> str:
         return self.answer(e.TmpFile(self.ino(path), int(mode, 8), self.umask, self.cred))
@@ -189,7 +189,7 @@ class Script:
         return self.answer(e.Rename(*self.place(old), *self.place(new), FLAGS[flags], self.cred))
 
     def do_clone(self, source: str, target: str, pieces: str = "3") -> str:
-        """As the leader does it, so many pieces a step."""
+        """Clone in steps of `pieces` pieces each, as the leader does."""
         parent, name = self.place(target)
         result = StagedClone(self.world, self.ino(source), parent, name, self.cred).run(int(pieces))
         return errno.errorcode[result.errno] if result.errno else "ok " + self.show(result)
@@ -213,28 +213,28 @@ class Script:
 
     def do_utimens(self, path: str, atime: str, mtime: str) -> str:
         valid = 0
-        for word, given, now in (
+        for word, explicit_bit, now_bit in (
             (atime, SetAttrValid.ATIME, SetAttrValid.ATIME_NOW),
             (mtime, SetAttrValid.MTIME, SetAttrValid.MTIME_NOW),
         ):
-            valid |= {"omit": 0, "now": now}.get(word, given)
+            valid |= {"omit": 0, "now": now_bit}.get(word, explicit_bit)
         numbers = [int(word) if word not in ("now", "omit") else 0 for word in (atime, mtime)]
         return self.setattr(path, valid, at=numbers[0], mt=numbers[1])
 
     def do_note_reads(self, ago: str, *paths: str) -> str:
-        """Reads so many seconds before the entry's time; negative: a reader's clock that is ahead."""
+        """Report reads that happened `ago` seconds before the entry. A negative value models a reader whose clock is ahead."""
         inodes = tuple(self.ino(path) for path in paths)
         return self.answer(e.NoteReads(inodes, self.world.now_ns + (1 - int(ago)) * 1_000_000_000))
 
     def do_touch(self, path: str) -> str:
-        """utimensat(2) without times, as the kernel sends it: four bits."""
+        """Call utimensat(2) without times. The kernel sends this with ATIME, MTIME and both NOW bits set."""
         both = SetAttrValid.ATIME | SetAttrValid.MTIME
         return self.setattr(path, both | SetAttrValid.ATIME_NOW | SetAttrValid.MTIME_NOW)
 
     def do_flags(self, path: str, letters: str) -> str:
-        """Letters as lsattr(1) has them, `-` none, `c` one that is refused."""
+        """Set inode flags by their lsattr(1) letters. `-` means no flags, and `c` is an unsupported flag."""
         return self.answer(
-            e.SetFlags(self.ino(path), sum(INODE_FLAGS[one] for one in letters if one != "-"), self.cred), self.letters
+            e.SetFlags(self.ino(path), sum(INODE_FLAGS[letter] for letter in letters if letter != "-"), self.cred), self.letters
         )
 
     def do_lsattr(self, path: str) -> str:
@@ -250,7 +250,10 @@ class Script:
         return f"{self.describe(inode)} allocated={inode.allocated} parent={inode.parent}"
 
     def do_times(self, path: str) -> str:
-        """In the seconds of the scripted clock, one a command; `d` is the data version."""
+        """Show the times in seconds relative to the scripted clock, which advances by 1 s per command.
+
+        `d` is the data version, relative to the current log index.
+        """
         inode = reads.getattr(self.world.txn, self.ino(path))
         since = [str((ns - self.world.now_ns) // 1_000_000_000) for ns in (inode.atime_ns, inode.mtime_ns, inode.ctime_ns)]
         return f"atime={since[0]} mtime={since[1]} ctime={since[2]} d={inode.data_version - self.world.index}"
@@ -269,13 +272,13 @@ class Script:
 
     def do_ls(self, path: str, after: str = "0", limit: str = "100") -> str:
         page = reads.readdir(self.world.txn, self.ino(path), int(after), int(limit), cred=self.cred)
-        names = [f"{one.name.decode()}@{one.cookie}" for one in page.entries]
+        names = [f"{entry.name.decode()}@{entry.cookie}" for entry in page.entries]
         return " ".join([*names, "eof" if page.eof else "more"])
 
     def do_paths(self, path: str) -> str:
-        return " ".join(one.decode() for one in reads.paths(self.world.txn, self.ino(path))) or "none"
+        return " ".join(inode_path.decode() for inode_path in reads.paths(self.world.txn, self.ino(path))) or "none"
 
-    # --- attributes by name -------------------------------------------------------------------------------------------
+    # --- extended attributes -------------------------------------------------------------------------------------------
 
     def do_setxattr(self, path: str, name: str, value: str, flags: str = "") -> str:
         op = e.SetXattr(self.ino(path), expand(name), expand(value), XATTR_FLAGS[flags], self.cred)
@@ -288,47 +291,47 @@ class Script:
         return reads.getxattr(self.world.txn, self.ino(path), expand(name), self.cred).decode() or '""'
 
     def do_listxattr(self, path: str) -> str:
-        return " ".join(one.decode() for one in reads.listxattr(self.world.txn, self.ino(path))) or "none"
+        return " ".join(name.decode() for name in reads.listxattr(self.world.txn, self.ino(path))) or "none"
 
     # --- access control lists -----------------------------------------------------------------------------------------
 
-    def do_setfacl(self, path: str, text: str, which: str = "access", how: str = "") -> str:
-        """`setfacl /f u::rw-,u:1000:r--,g::r--,m::r--,o::---`; `-` is an empty list, `0x...` is its bytes."""
+    def do_setfacl(self, path: str, text: str, acl_type: str = "access", option: str = "") -> str:
+        """Set an ACL: `setfacl /f u::rw-,u:1000:r--,g::r--,m::r--,o::---`. `-` is an empty ACL, and `0x...` gives raw bytes."""
         value = bytes.fromhex(text[2:]) if text.startswith("0x") else acl_text.to_bytes(text)
         return self.answer(
-            e.SetXattr(self.ino(path), ACLS[which], value, 0, self.cred, e.OwnerCheck(clears_setgid=how == "kill"))
+            e.SetXattr(self.ino(path), ACLS[acl_type], value, 0, self.cred, e.OwnerCheck(clears_setgid=option == "kill"))
         )
 
-    def do_rmfacl(self, path: str, which: str = "access") -> str:
-        return self.answer(e.RemoveXattr(self.ino(path), ACLS[which], self.cred))
+    def do_rmfacl(self, path: str, acl_type: str = "access") -> str:
+        return self.answer(e.RemoveXattr(self.ino(path), ACLS[acl_type], self.cred))
 
-    def do_getfacl(self, path: str, which: str = "access") -> str:
-        return acl_text.to_text(reads.getxattr(self.world.txn, self.ino(path), ACLS[which], self.cred))
+    def do_getfacl(self, path: str, acl_type: str = "access") -> str:
+        return acl_text.to_text(reads.getxattr(self.world.txn, self.ino(path), ACLS[acl_type], self.cred))
 
     def do_acls(self) -> str:
-        """Every list that is kept, with its uses."""
-        found = [codec.decode_acl(value) for _, value in self.world.txn.scan(keys.ACL)]
-        return " ".join(f"{one.uses}*{acl_text.to_text(one.value)}" for one in found) or "none"
+        """List every stored ACL with its reference count."""
+        stored_acls = [codec.decode_acl(value) for _, value in self.world.txn.scan(keys.ACL)]
+        return " ".join(f"{stored_acl.uses}*{acl_text.to_text(stored_acl.value)}" for stored_acl in stored_acls) or "none"
 
     # --- data ---------------------------------------------------------------------------------------------------------
 
     def do_allocate(self, kind: str, count: str) -> str:
         return self.answer(e.AllocateIds({"inodes": 1, "slices": 2}.get(kind, 3), int(count)))
 
-    def do_write(self, path: str, where: str, slice_id: str, of: str = "", how: str = "") -> str:
+    def do_write(self, path: str, file_range: str, slice_id: str, slice_range: str = "", option: str = "") -> str:
         """`write /f 0:100+50 7 60@10 kill`: chunk 0, 50 bytes at 100, from byte 10 of slice 7, which has 60 bytes."""
-        chunk, pos, length = (int(number) for number in re.split("[:+]", where))
-        size, off = (int(number) for number in (of or f"{length}@0").split("@"))
-        data = b"i" * size if how == "inline" else b""
+        chunk, pos, length = (int(number) for number in re.split("[:+]", file_range))
+        size, off = (int(number) for number in (slice_range or f"{length}@0").split("@"))
+        data = b"i" * size if option == "inline" else b""
         new = e.NewSlice(chunk, pos, int(slice_id), size, off, length, data)
-        return self.answer(e.CommitSlices(self.ino(path), (new,), 0, how == "kill"))
+        return self.answer(e.CommitSlices(self.ino(path), (new,), 0, option == "kill"))
 
     def do_extents(self, path: str, first: str = "0", chunks: str = "4") -> str:
-        found = reads.read_slices(self.world.txn, self.ino(path), int(first), int(chunks))
+        slices = reads.read_slices(self.world.txn, self.ino(path), int(first), int(chunks))
         parts = [
-            f"{index}:{one.pos}+{one.length}={one.slice}@{one.off}{'i' if one.inline else ''}"
-            for index, chunk in sorted(found.chunks.items())
-            for one in chunk
+            f"{index}:{extent.pos}+{extent.length}={extent.slice}@{extent.off}{'i' if extent.inline else ''}"
+            for index, chunk in sorted(slices.chunks.items())
+            for extent in chunk
         ]
         return " ".join(parts) or "none"
 
@@ -336,13 +339,13 @@ class Script:
         return " ".join(str(ino) for ino in reads.orphans(self.world.txn)) or "none"
 
     def do_pending_deletions(self) -> str:
-        return " ".join(f"{one.slice}:{one.size}" for one in reads.pending_deletions(self.world.txn)) or "none"
+        return " ".join(f"{deletion.slice}:{deletion.size}" for deletion in reads.pending_deletions(self.world.txn)) or "none"
 
     def do_finish(self, *slices: str) -> str:
-        return self.answer(e.FinishDeletes(tuple(int(one) for one in slices)))
+        return self.answer(e.FinishDeletes(tuple(int(slice_id) for slice_id in slices)))
 
     def do_reap(self, inodes: str, chunk_limit: str = "100") -> str:
-        return "ok " + self.show(self.world.serve(e.Reap(tuple(int(one) for one in inodes.split(",")), int(chunk_limit))))
+        return "ok " + self.show(self.world.serve(e.Reap(tuple(int(ino) for ino in inodes.split(",")), int(chunk_limit))))
 
     def do_statfs(self) -> str:
         usage, settings = reads.statfs(self.world.txn, self.world.volume)
@@ -350,59 +353,70 @@ class Script:
 
     # --- quotas -------------------------------------------------------------------------------------------------------
 
-    def do_quota(self, who: str, *limits: str) -> str:
-        """`quota /d bytes=8192 soft_inodes=3 grace_s=9`, `quota u1000 none`, `quota g* inodes=5`: * for those who are new."""
-        kind = {"u": e.QUOTA_USER, "g": e.QUOTA_GROUP}.get(who[0], e.QUOTA_DIRECTORY)
-        number = self.ino(who) if kind == e.QUOTA_DIRECTORY else DEFAULT_ID if who[1:] == "*" else int(who[1:])
-        given = {name: int(value) for name, value in (one.split("=") for one in limits if one != "none")}
-        result = self.world.serve(e.SetQuota(self.world.volume, kind, number, Limits(**given) if given else None))
+    def do_quota(self, account_name: str, *limits: str) -> str:
+        """Set a quota: `quota /d bytes=8192 soft_inodes=3 grace_s=9`, `quota u1000 none` or `quota g* inodes=5`.
+
+        `*` sets the default for new users or groups.
+        """
+        kind = {"u": e.QUOTA_USER, "g": e.QUOTA_GROUP}.get(account_name[0], e.QUOTA_DIRECTORY)
+        number = (
+            self.ino(account_name)
+            if kind == e.QUOTA_DIRECTORY
+            else DEFAULT_ID
+            if account_name[1:] == "*"
+            else int(account_name[1:])
+        )
+        fields = {name: int(value) for name, value in (word.split("=") for word in limits if word != "none")}
+        result = self.world.serve(e.SetQuota(self.world.volume, kind, number, Limits(**fields) if fields else None))
         return errno.errorcode[result.errno] if result.errno else "ok"
 
-    def do_held(self, who: str) -> str:
-        """What a directory, user (u1000) or group (g1000) holds."""
+    def do_held(self, account_name: str) -> str:
+        """Show the usage of a directory, a user (`u1000`) or a group (`g1000`)."""
         txn = self.world.txn
-        if who[0] in "ug":
-            held = quotas.of_owner(txn, self.world.volume, who[0].encode(), int(who[1:]))
+        if account_name[0] in "ug":
+            account = quotas.of_owner(txn, self.world.volume, account_name[0].encode(), int(account_name[1:]))
         else:
-            held = quotas.of_directory(txn, self.ino(who))
-        late = " soft" if held.since_ns else ""
-        return f"bytes={held.bytes} files={held.files} dirs={held.dirs}{late}"
+            account = quotas.of_directory(txn, self.ino(account_name))
+        soft_marker = " soft" if account.since_ns else ""
+        return f"bytes={account.bytes} files={account.files} dirs={account.dirs}{soft_marker}"
 
     # --- the trash ----------------------------------------------------------------------------------------------------
 
     def do_keep(self, days: str) -> str:
-        """For how many days the volume keeps what is removed."""
+        """Set for how many days the trash keeps removed files."""
         return self.do_set_volume(str(self.world.volume), f'{{"trash_days":{days}}}')
 
     def do_wait(self, time: str) -> str:
-        """`wait 3600` seconds."""
+        """Advance the clock by a number of seconds: `wait 3600`."""
         self.world.waited_ns += int(time) * SECOND
         return "ok"
 
     def do_trash(self) -> str:
-        """Everything in the trash: where, and its inode."""
+        """List the trash: each hour, followed by its owners and the names of their entries."""
         txn = self.world.txn
-        found = []
+        parts = []
         for hour in reads.readdir(txn, self.ino("/.trash"), 0, 100).entries:
-            found += [f"{hour.name.decode()}"]
+            parts += [f"{hour.name.decode()}"]
             for owner in reads.readdir(txn, hour.dentry.ino, 0, 100).entries:
-                names = [one.name.decode() for one in reads.readdir(txn, owner.dentry.ino, 0, 100).entries]
-                found += [f"{owner.name.decode()}:{','.join(names) or '-'}"]
-        return " ".join(found) or "empty"
+                names = [entry.name.decode() for entry in reads.readdir(txn, owner.dentry.ino, 0, 100).entries]
+                parts += [f"{owner.name.decode()}:{','.join(names) or '-'}"]
+        return " ".join(parts) or "empty"
 
-    def do_rmr(self, path: str, how: str = "") -> str:
-        return self.answer(e.RemoveTree(*self.place(path), how == "for-good", self.cred))
+    def do_rmr(self, path: str, option: str = "") -> str:
+        return self.answer(e.RemoveTree(*self.place(path), option == "for-good", self.cred))
 
-    def do_sweep(self, limit: str = "100", held: str = "") -> str:
-        """`sweep 10 7,8`: with inodes 7 and 8 open, `sweep 10 all` with perhaps any."""
-        inodes = () if held in ("", "all") else tuple(int(one) for one in held.split(","))
-        op = e.Sweep(self.world.volume, int(limit), inodes, 1 << 62, held == "all")
+    def do_sweep(self, limit: str = "100", open_inodes: str = "") -> str:
+        """Sweep the trash. `sweep 10 7,8` treats inodes 7 and 8 as open, and `sweep 10 all` treats every inode as possibly
+        open.
+        """
+        inodes = () if open_inodes in ("", "all") else tuple(int(ino) for ino in open_inodes.split(","))
+        op = e.Sweep(self.world.volume, int(limit), inodes, 1 << 62, open_inodes == "all")
         result = self.world.serve(op)
         if result.errno:
             return errno.errorcode[result.errno]
-        orphans = ",".join(str(one.ino) for one, _ in result.survivors if not one.nlink)
-        left = f" orphans={orphans}" if orphans else ""
-        return f"ok count={result.count} slices={result.first}{left}"
+        orphans = ",".join(str(inode.ino) for inode, _ in result.survivors if not inode.nlink)
+        suffix = f" orphans={orphans}" if orphans else ""
+        return f"ok count={result.count} slices={result.first}{suffix}"
 
     # --- volumes ------------------------------------------------------------------------------------------------------
 
@@ -419,8 +433,8 @@ class Script:
         return errno.errorcode[result.errno] if result.errno else "ok"
 
     def do_volumes(self) -> str:
-        found = reads.volumes(self.world.txn)
-        return " ".join(f"{one.id}:{one.name}{'!' if one.destroyed else ''}" for one in found) or "none"
+        volumes = reads.volumes(self.world.txn)
+        return " ".join(f"{volume.id}:{volume.name}{'!' if volume.destroyed else ''}" for volume in volumes) or "none"
 
 
 def after(commands: str, settings_json: str = "{}") -> Script:

@@ -1,4 +1,4 @@
-"""Dump a volume of a state, load it beside itself and into an empty state, and see that it is the same one."""
+"""Helpers that dump a volume, load it into the same state and into an empty one, and compare the copies with the original."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.kit.core.soundness import require_sound
 
 
 def dumped(txn: ReadTxn, name: str = "vol", path: bytes = b"") -> bytes:
-    """The file."""
+    """Return the dump file of the directory `path` in the volume `name`."""
     volume = reads.volume_by_name(txn, name)
     root = reads.resolve(txn, volume.root, path)
-    about = tree_dump.header(txn, volume, root, path=path, index=7, cluster_id="c", dump="d1")
-    return b"".join(tree_dump.file_of(txn, about, root))
+    header = tree_dump.header(txn, volume, root, path=path, index=7, cluster_id="c", dump="d1")
+    return b"".join(tree_dump.file_of(txn, header, root))
 
 
 class Loader:
@@ -51,12 +51,14 @@ class Loader:
         return self.apply(self.first_op())
 
     def first_op(self) -> e.BeginLoad:
-        origins = tuple([LoadOrigin(one.number, one.prefix, False, one.last, one.uuid) for one in self.header.origins])
+        origins = tuple(
+            [LoadOrigin(origin.number, origin.prefix, False, origin.last, origin.uuid) for origin in self.header.origins]
+        )
         settings = json.loads(self.header.settings_json or "{}") | {"prefix": f"{self.name}.1"}
         return e.BeginLoad(self.name, json.dumps(settings), self.header.id, self.header.nodes_max, origins)
 
     def load(self) -> None:
-        """All of it; every other batch comes twice."""
+        """Load the whole file. Every second batch is sent twice, as a retry would do."""
         volume = self.begin().first
         for number, frame in enumerate(self.batches):
             for _ in range(1 + number % 2):
@@ -67,19 +69,19 @@ class Loader:
 
 
 def check_reload(txn: DictTxn, path: bytes = b"") -> None:
-    """What the module's text says."""
+    """Check that a dump of `path` loads unchanged into an empty state and into a copy of `txn`, and survives a second round."""
     file = dumped(txn, path=path)
-    wanted = list(facts(txn, "vol", path))
-    has_trash = not path  # a directory's copy has one of its own, which is new
+    expected = list(facts(txn, "vol", path))
+    has_trash = not path  # a volume loaded from a directory's dump gets a new trash
     for target in (DictTxn(), copy_of(txn)):
         loader = Loader(target, file, "loaded")
         loader.load()
         assert quotas.of_directory(target, reads.volume_by_name(target, "loaded").root).moved_ns, "ages count from the load"
-        assert list(facts(target, "loaded", has_trash=has_trash)) == wanted
-        again = dumped(target, "loaded")
-        second = Loader(target, again, "second", loader.index)
+        assert list(facts(target, "loaded", has_trash=has_trash)) == expected
+        second_dump = dumped(target, "loaded")
+        second = Loader(target, second_dump, "second", loader.index)
         second.load()
-        assert list(facts(target, "second", has_trash=has_trash)) == wanted
+        assert list(facts(target, "second", has_trash=has_trash)) == expected
 
 
 def copy_of(txn: DictTxn) -> DictTxn:
@@ -90,64 +92,75 @@ def copy_of(txn: DictTxn) -> DictTxn:
 
 
 def facts(txn: ReadTxn, name: str, path: bytes = b"", *, has_trash: bool = True) -> Iterator[tuple[Any, ...]]:
-    """Everything that a volume's user can know, name by name: what is compared. Without `has_trash` as if there were none."""
+    """Yield everything that a user of the volume can observe, path by path, for comparison.
+
+    If `has_trash` is false, the trash is left out.
+    """
     volume = reads.volume_by_name(txn, name)
     root = reads.resolve(txn, volume.root, path)
-    kept = trash.of_volume(txn, volume.id) if not root.parent else None
+    volume_trash = trash.of_volume(txn, volume.id) if not root.parent else None
     first_names: dict[int, bytes] = {}
-    origins: list[tuple[bytes, int]] = []  # what was removed, and from which directory
+    origins: list[tuple[bytes, int]] = []  # the path of each trash entry, and the directory it was removed from
     for kind in (keys.USER, keys.GROUP) if not root.parent else ():
-        accounts = quotas.owners(txn, volume.id, kind)  # what they hold may be without a name, and is not dumped then
+        # Only the limits are compared, because usage includes orphans, which are not dumped.
+        accounts = quotas.owners(txn, volume.id, kind)
         yield from ((kind, number, account.limits) for number, account in accounts if account.limits and not account.inherited)
-    waiting = [(b"/", root)]
-    while waiting:
-        where, inode = waiting.pop()
-        known = first_names.setdefault(inode.ino, where)
-        yield where, known, *_attributes(txn, inode), *_data(txn, volume, inode)
+    stack = [(b"/", root)]
+    while stack:
+        inode_path, inode = stack.pop()
+        first_path = first_names.setdefault(inode.ino, inode_path)
+        yield inode_path, first_path, *_attributes(txn, inode), *_data(txn, volume, inode)
         if inode.is_dir:
             account = quotas.of_directory(txn, inode.ino)
-            if kept is not None and not has_trash and inode is root:
-                account = account._replace(dirs=account.dirs - 1 - quotas.of_directory(txn, kept.ino).dirs)
-            # Whether a soft limit is exceeded, not since when: its time of grace begins anew (docs/operations/dumps.md).
-            yield where, *account._replace(parent=0, height=0, moved_ns=0, since_ns=min(account.since_ns, 1))
+            if volume_trash is not None and not has_trash and inode is root:
+                account = account._replace(dirs=account.dirs - 1 - quotas.of_directory(txn, volume_trash.ino).dirs)
+            # Compare whether a soft limit is exceeded, but not since when: a load restarts its grace time
+            # (docs/operations/dumps.md).
+            yield inode_path, *account._replace(parent=0, height=0, moved_ns=0, since_ns=min(account.since_ns, 1))
             entries = reads.readdir(txn, inode.ino, 0, 10**6, attrs=True).entries
-            names = [one.name for one in entries]
-            if inode.flags & (TRASH | IMMUTABLE) == TRASH:  # numbers are others in the copy
-                full = [txn.get(keys.xattr(one.dentry.ino, trash.FULL_NAME)) for one in entries]
-                removed = [trash.origin_of(*one) for one in zip(names, full, strict=True)]
+            names = [entry.name for entry in entries]
+            if inode.flags & (TRASH | IMMUTABLE) == TRASH:  # these names contain inode numbers, which differ in the copy
+                full_names = [txn.get(keys.xattr(entry.dentry.ino, trash.FULL_NAME)) for entry in entries]
+                removed = [trash.origin_of(*name_pair) for name_pair in zip(names, full_names, strict=True)]
                 names = [b"%d:%s" % (at, old) for at, (_, old) in enumerate(removed)]
-                origins += [(where + one + b"/", parent) for one, (parent, _) in zip(names, removed, strict=True)]
-            below = [(where + one + b"/", found.inode) for one, found in zip(names, entries, strict=True) if found.inode]
-            if kept is not None and has_trash and inode is root:
-                below.append((b"/.trash/", reads.getattr(txn, kept.ino)))
-                yield where, kept.days
-            waiting += reversed(below)
-    yield from ((where, "from", first_names.get(parent)) for where, parent in origins)
+                origins += [
+                    (inode_path + entry_name + b"/", parent) for entry_name, (parent, _) in zip(names, removed, strict=True)
+                ]
+            children = [
+                (inode_path + entry_name + b"/", entry.inode)
+                for entry_name, entry in zip(names, entries, strict=True)
+                if entry.inode
+            ]
+            if volume_trash is not None and has_trash and inode is root:
+                children.append((b"/.trash/", reads.getattr(txn, volume_trash.ino)))
+                yield inode_path, volume_trash.days
+            stack += reversed(children)
+    yield from ((inode_path, "from", first_names.get(parent)) for inode_path, parent in origins)
 
 
 def _attributes(txn: ReadTxn, inode: Inode) -> tuple[Any, ...]:
     attributes = {key[9:]: value for key, value in txn.scan(keys.xattrs(inode.ino))}
-    # Whether the trash needs it depends on the length of inode numbers.
-    listed = inode.xattr_list - (xattrs.listed(trash.FULL_NAME) if attributes.pop(trash.FULL_NAME, None) else 0)
-    for one in acl.NAMES:
-        number = acl_change.number_of(inode, one)
+    # Ignore FULL_NAME: whether the trash needs this attribute depends on the length of the inode numbers.
+    list_bytes = inode.xattr_list - (xattrs.listed(trash.FULL_NAME) if attributes.pop(trash.FULL_NAME, None) else 0)
+    for acl_name in acl.NAMES:
+        number = acl_change.number_of(inode, acl_name)
         if number:
-            attributes[one] = codec.decode_acl(txn.get(keys.acl(number)) or b"").value
-    is_hour = inode.flags == IMMUTABLE | TRASH  # its btime is its end, which a load sets anew
+            attributes[acl_name] = codec.decode_acl(txn.get(keys.acl(number)) or b"").value
+    is_hour = inode.flags == IMMUTABLE | TRASH  # its btime is its end, which a load resets
     times = (inode.atime_ns, inode.mtime_ns, inode.ctime_ns, 0 if is_hour else inode.btime_ns)
-    return inode.mode, inode.uid, inode.gid, inode.size, inode.rdev, inode.flags, listed, times, attributes
+    return inode.mode, inode.uid, inode.gid, inode.size, inode.rdev, inode.flags, list_bytes, times, attributes
 
 
 def _data(txn: ReadTxn, volume: Volume, inode: Inode) -> tuple[Any, ...]:
-    """The target of a link; which bytes of which objects, or which bytes, a file consists of."""
+    """Return a symlink's target, or a file's allocated size and its extents, each with its object location or inline data."""
     if inode.is_symlink:
         return (reads.readlink(txn, inode.ino),)
-    found = []
+    file_extents = []
     for key, value in txn.scan(keys.chunks(inode.ino)):
-        for one in extents.decode(value):
-            source = txn.get(keys.inline(one.slice)) if one.inline else _place(volume, one.slice)
-            found.append((keys.short_at(key, 9), one.pos, one.length, one.off, one.size, source))
-    return (inode.allocated, found)
+        for extent in extents.decode(value):
+            source = txn.get(keys.inline(extent.slice)) if extent.inline else _place(volume, extent.slice)
+            file_extents.append((keys.short_at(key, 9), extent.pos, extent.length, extent.off, extent.size, source))
+    return (inode.allocated, file_extents)
 
 
 def _place(volume: Volume, number: int) -> object:

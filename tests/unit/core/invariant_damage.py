@@ -1,4 +1,4 @@
-"""A state with one of everything, and damage that breaks each invariant."""
+"""A state with a sample of each kind of record, and ways to damage it that break each invariant."""
 
 from __future__ import annotations
 
@@ -21,31 +21,40 @@ from tests.unit.core.staged_clone import StagedClone
 
 
 def world() -> World:
-    """Inodes: 2 root, 3 directory d, 4 file d/f with two names and data, 5 symlink s, 6 orphan, 18 the trash, 20 an hour and 21
-    root's directory in it, 19 a file there, 22 a tree that is being removed, 23 a copy without a place."""
-    one = World(txn=DictTxn())
-    one.do(e.MkDir(2, b"d", 0o755, 0, ROOT))
-    one.do(e.Create(3, b"f", 0o644, 0, False, ROOT))
-    one.do(e.Link(4, 2, b"g", ROOT))
-    one.do(e.SymLink(2, b"s", b"target", ROOT))
-    one.do(e.Create(2, b"o", 0o644, 0, False, ROOT))
-    one.do(e.Unlink(2, b"o", ROOT))
-    one.do(e.AllocateIds(e.SLICE_IDS, 10))
-    one.do(e.AllocateIds(e.INODE_IDS, 10))
-    one.do(e.CommitSlices(4, (e.NewSlice(0, 0, 1, 10, 0, 10), e.NewSlice(0, 10, 2, 5, 0, 5, b"i" * 5)), 0, False))
-    one.do(e.SetXattr(4, b"user.a", b"b", 0, ROOT))
-    one.send(e.MkDir(2, b"e", 0o755, 0, ROOT))
-    one.do(e.SetXattr(4, acl.ACCESS, LIST, 0, ROOT))
-    one.do(e.SetXattr(3, acl.DEFAULT, LIST, 0, ROOT))
-    one.send(e.SetLock(4, 7, e.LOCK_RECORD, locks.F_WRLCK, 0, 9, 1))
-    one.send(e.SetLock(4, 8, e.LOCK_RECORD, locks.F_WRLCK, 5, 6, 1, wait=True))
-    one.serve(e.SetVolume(1, '{"trash_days":1}'))
-    one.do(e.Create(2, b"t", 0o644, 0, False, ROOT))
-    one.do(e.Unlink(2, b"t", ROOT))
-    one.do(e.MkDir(2, b"r", 0o755, 0, ROOT))
-    one.do(e.RemoveTree(2, b"r", True, ROOT))
-    StagedClone(one, one.resolve("e"), 2, b"c").grow(1)
-    return one
+    """Return a sound state with these inodes:
+
+    - 2: the root
+    - 3: the directory d
+    - 4: the file d/f, with two names and data
+    - 5: the symlink s
+    - 6: an orphan
+    - 18: the trash, with the hour 20, root's directory 21 in that hour, and the removed file 19 in that directory
+    - 22: a tree that is being removed
+    - 23: an unfinished clone that has no name yet
+    """
+    sample = World(txn=DictTxn())
+    sample.do(e.MkDir(2, b"d", 0o755, 0, ROOT))
+    sample.do(e.Create(3, b"f", 0o644, 0, False, ROOT))
+    sample.do(e.Link(4, 2, b"g", ROOT))
+    sample.do(e.SymLink(2, b"s", b"target", ROOT))
+    sample.do(e.Create(2, b"o", 0o644, 0, False, ROOT))
+    sample.do(e.Unlink(2, b"o", ROOT))
+    sample.do(e.AllocateIds(e.SLICE_IDS, 10))
+    sample.do(e.AllocateIds(e.INODE_IDS, 10))
+    sample.do(e.CommitSlices(4, (e.NewSlice(0, 0, 1, 10, 0, 10), e.NewSlice(0, 10, 2, 5, 0, 5, b"i" * 5)), 0, False))
+    sample.do(e.SetXattr(4, b"user.a", b"b", 0, ROOT))
+    sample.send(e.MkDir(2, b"e", 0o755, 0, ROOT))
+    sample.do(e.SetXattr(4, acl.ACCESS, LIST, 0, ROOT))
+    sample.do(e.SetXattr(3, acl.DEFAULT, LIST, 0, ROOT))
+    sample.send(e.SetLock(4, 7, e.LOCK_RECORD, locks.F_WRLCK, 0, 9, 1))
+    sample.send(e.SetLock(4, 8, e.LOCK_RECORD, locks.F_WRLCK, 5, 6, 1, wait=True))
+    sample.serve(e.SetVolume(1, '{"trash_days":1}'))
+    sample.do(e.Create(2, b"t", 0o644, 0, False, ROOT))
+    sample.do(e.Unlink(2, b"t", ROOT))
+    sample.do(e.MkDir(2, b"r", 0o755, 0, ROOT))
+    sample.do(e.RemoveTree(2, b"r", True, ROOT))
+    StagedClone(sample, sample.resolve("e"), 2, b"c").grow(1)
+    return sample
 
 
 def change(ino: int, **fields: int) -> Callable[[dict[bytes, bytes]], None]:
@@ -75,7 +84,7 @@ def rename(parent: int, old: bytes, new: bytes) -> Callable[[dict[bytes, bytes]]
 
 
 def rewrite(old: bytes, new: bytes) -> Callable[[dict[bytes, bytes]], None]:
-    """The ACL that is kept, with other bytes and found by them."""
+    """Return damage that replaces the stored ACL `old` with `new`, and updates the digest index to match."""
 
     def damage(data: dict[bytes, bytes]) -> None:
         del data[keys.acl_number(acl_store.digest(1, old))]
@@ -86,7 +95,7 @@ def rewrite(old: bytes, new: bytes) -> Callable[[dict[bytes, bytes]], None]:
 
 
 def lock(ino: int, *held: locks.Lock) -> Callable[[dict[bytes, bytes]], None]:
-    """Other held locks; who waits stays."""
+    """Return damage that replaces the held locks of an inode, and keeps its waiters."""
 
     def damage(data: dict[bytes, bytes]) -> None:
         key = keys.locks(ino, e.LOCK_RECORD)

@@ -17,7 +17,7 @@ NAMES = (b"a", b"b", b"c")
 
 
 class Source:
-    """A cluster whose every entry is remembered, with the whole state after it."""
+    """A source cluster that records every entry, and the whole state after it."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()
@@ -32,8 +32,8 @@ class Source:
     def do(self, op: Any, session: int | None = None, skipped: int = 0) -> e.Result:
         self.index += 1 + skipped
         self.seq += 1
-        who = self.session if session is None else session
-        entry = Entry(self.index, self.index * 10, (Item(who, self.seq if who else 0, max(self.seq - 3, 0), op),))
+        session_id = self.session if session is None else session
+        entry = Entry(self.index, self.index * 10, (Item(session_id, self.seq if session_id else 0, max(self.seq - 3, 0), op),))
         [result] = machine.apply(self.store, entry)
         self.store.mark_applied(self.index)
         previous = self.records[-1].entry.index if self.records else 0
@@ -43,7 +43,7 @@ class Source:
 
 
 class Copy:
-    """A mirror that began with the source's state at some record; entries of its own log have indexes of their own."""
+    """A mirror that starts from the source's state at the record `at`. Its log indexes are independent of the source's."""
 
     def __init__(self, source: Source, at: MirrorRecord) -> None:
         self.store = MemoryStore()
@@ -61,26 +61,26 @@ class Copy:
 
     @property
     def at(self) -> mirror.Mirror:
-        found = mirror.find(self.store)
-        assert found is not None
-        return found
+        position = mirror.find(self.store)
+        assert position is not None
+        return position
 
     def state(self) -> dict[bytes, bytes]:
         return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
 
 
-def change(source: Source, kind: int, one: int, other: int, skipped: int) -> None:
-    """Something in the root, which often is refused: refusals are entries too."""
-    name, name2 = NAMES[one % 3], NAMES[other % 3]
+def change(source: Source, kind: int, first_choice: int, second_choice: int, skipped: int) -> None:
+    """Apply the operation in the root directory that the numbers select. It often fails, which also produces an entry."""
+    name, name2 = NAMES[first_choice % 3], NAMES[second_choice % 3]
     root: Any = 2
     ops = (
         e.Create(root, name, 0o644, 0, False, ROOT),
         e.MkDir(root, name, 0o755, 0, ROOT),
-        e.Rename(root, name, root, name2, (0, 1, 2)[other % 3], ROOT),
+        e.Rename(root, name, root, name2, (0, 1, 2)[second_choice % 3], ROOT),
         e.Unlink(root, name, ROOT),
         e.RmDir(root, name, ROOT),
-        e.Reap((root + 1 + one,), 8),
-        e.AllocateIds(e.SLICE_IDS, 1 + one),
+        e.Reap((root + 1 + first_choice,), 8),
+        e.AllocateIds(e.SLICE_IDS, 1 + first_choice),
     )
     source.do(ops[kind % len(ops)], session=0 if kind % len(ops) == 5 else None, skipped=skipped)
 

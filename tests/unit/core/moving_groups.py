@@ -36,7 +36,7 @@ Step = e.ReceiveVolume | e.RaiseNumbers
 
 
 class Crash(BaseException):
-    """The source's leader is gone, with all that it had in memory."""
+    """The source's leader has crashed and lost its in-memory state."""
 
 
 class Group:
@@ -63,14 +63,17 @@ class Group:
         return self.apply((Item(0, 0, 0, op),), machine.volume_of(self.txn, op))[0]
 
     def keys_of(self, volume: int) -> dict[bytes, bytes]:
-        """Without the keys that the steps of a move write themselves."""
-        own = {key: value for key, value in self.txn.data.items() if volumes.of_key(self.txn, key, value) == volume}
-        chunks = filter(None, [history.chunk_of(*pair) for pair in own.items()])
-        held = [
-            prefix + one.slice.to_bytes(8) for chunk in chunks for one in extents.slices(chunk) for prefix in b"B K h".split()
+        """Return the keys and values of a volume, except the keys that the steps of a move write themselves."""
+        records = {key: value for key, value in self.txn.data.items() if volumes.of_key(self.txn, key, value) == volume}
+        chunks = filter(None, [history.chunk_of(*pair) for pair in records.items()])
+        slice_keys = [
+            prefix + extent.slice.to_bytes(8)
+            for chunk in chunks
+            for extent in extents.slices(chunk)
+            for prefix in b"B K h".split()
         ]
-        own |= {key: self.txn.data[key] for key in held if key in self.txn.data}
-        return {key: value for key, value in own.items() if key[:1] in move_keys.MOVING}
+        records |= {key: self.txn.data[key] for key in slice_keys if key in self.txn.data}
+        return {key: value for key, value in records.items() if key[:1] in move_keys.MOVING}
 
     def has(self, name: str) -> bool:
         try:
@@ -86,9 +89,9 @@ class _Mount(World):
         self.group, self.waited_ns, self.seq, self.acked = group, 0, 0, 0
         if group.number != catalog.FIRST:
             group.serve(e.SetPlace(name, group.number, 0, How.COPY))
-        made = group.serve(e.CreateVolume(name, json.dumps({"inline_bytes": 64, "trash_days": trash_days}), 0, 0, 0o777))
-        assert made.inode is not None
-        self.volume, self.root = made.first, made.inode.ino
+        created = group.serve(e.CreateVolume(name, json.dumps({"inline_bytes": 64, "trash_days": trash_days}), 0, 0, 0o777))
+        assert created.inode is not None
+        self.volume, self.root = created.first, created.inode.ino
         self.session = self.open_session()
 
     txn: Any = property(lambda self: self.group.txn)
@@ -99,7 +102,7 @@ class _Mount(World):
 
 
 class Load(Run):
-    """The random operations of the test of snapshots, on one volume of several."""
+    """The random operations of the snapshot tests, limited to one of several volumes."""
 
     world: _Mount
 
@@ -112,8 +115,10 @@ class Load(Run):
 
     def numbers(self, prefix: bytes) -> tuple[Any, ...]:
         txn = self.world.txn
-        found = [keys.number_at(key) for key, value in txn.scan(prefix) if volumes.of_key(txn, key, value) == self.world.volume]
-        return tuple(self.random.sample(found, min(len(found), 2)))
+        candidates = [
+            keys.number_at(key) for key, value in txn.scan(prefix) if volumes.of_key(txn, key, value) == self.world.volume
+        ]
+        return tuple(self.random.sample(candidates, min(len(candidates), 2)))
 
     def change(self) -> e.Op:
         op = super().change()
@@ -128,8 +133,11 @@ class Load(Run):
 
 
 class Cluster:
-    """The volume "vol" begins in group 1, and each group has another one. `fault(count, is_after, what)` is called before and
-    after each step that is logged or sent. It may raise Crash, Unanswered or OutcomeUnknown."""
+    """Two groups with one volume each, plus the volume "vol", which starts in group 1.
+
+    `fault(count, is_after, op)` is called before and after each step that is logged or sent. It may raise Crash, Unanswered or
+    OutcomeUnknown.
+    """
 
     def __init__(self, seed: int, steps: int = 40) -> None:
         self.random = random.Random(seed)
@@ -150,16 +158,18 @@ class Cluster:
     @property
     def owner(self) -> Group:
         """Exactly one group owns the volume: the one that has it, or else the target of a committed move (V1)."""
-        having = [group for group in self.groups.values() if group.has("vol")]
-        handed = [self.move_in(group).group for group in self.groups.values() if self.move_in(group).phase is Phase.HANDED_OVER]
-        [owner] = {*having, *[self.groups[number] for number in handed]}
+        live_in = [group for group in self.groups.values() if group.has("vol")]
+        handed_to = [
+            self.move_in(group).group for group in self.groups.values() if self.move_in(group).phase is Phase.HANDED_OVER
+        ]
+        [owner] = {*live_in, *[self.groups[number] for number in handed_to]}
         return owner
 
     def move_in(self, group: Group) -> moves.Move:
         return moves.find(group.txn, self.volume)
 
     async def move(self) -> Group:
-        """To the other group, with a new leader after each crash. Returns the source."""
+        """Move the volume to the other group, resuming with a new leader after each crash. Return the source group."""
         source = self.owner
         assert not source.serve(e.LeaveVolume(self.volume, Leave.BEGIN, 3 - source.number)).errno
         while True:
@@ -200,10 +210,10 @@ class Cluster:
     def _execute(self, op: e.Op, effect: Callable[[], Result]) -> Result:
         self.count += 1
         assert self.count < 5000, "the move does not end"
-        self._go_on()
+        self._interleave()
         self.fault(self.count, False, op)
         result = effect()
-        self._go_on()
+        self._interleave()
         self.fault(self.count, True, op)
         return result
 
@@ -215,7 +225,7 @@ class Cluster:
         return result
 
     def deliver(self, number: int, step: Step) -> Result:
-        """As admin/move_admin.py does."""
+        """Apply a step in group `number`, as admin/move_admin.py does."""
         target = self.groups[number]
         if isinstance(step, e.ReceiveVolume):
             step = replace(step, owner_in=f"id{number}")
@@ -230,8 +240,8 @@ class Cluster:
             self.load.world.group = target
         return result
 
-    def _go_on(self) -> None:
-        """What else happens between two steps."""
+    def _interleave(self) -> None:
+        """Between two steps, randomly apply client operations and redeliver an old step. Then check the invariants."""
         if self.busy and self.random.random() < 0.5:
             group = self.load.world.group
             frozen = group.keys_of(self.volume) if self.move_in(group).is_frozen else None
@@ -249,7 +259,7 @@ class Cluster:
         owner = self.owner
         for group in self.groups.values():
             if moves.may_delete(group.txn, self.volume) and any(
-                one.volume == self.volume for one in reads.pending_deletions(group.txn)
+                deletion.volume == self.volume for deletion in reads.pending_deletions(group.txn)
             ):
                 assert group is owner, "a group deletes the objects of a volume that it does not own (V5)"
             if group is not owner and self.move_in(owner).phase is not Phase.ARRIVING:
@@ -259,7 +269,7 @@ class Cluster:
         return owner.has("vol") and self.move_in(group).phase is not Phase.DISCARDING
 
     def check_at_rest(self) -> None:
-        """All states are sound, the other group has nothing of the volume, and gc finds all slices of a group's volumes."""
+        """Check that all states are sound, that only the owner has keys of the volume, and that gc sees every slice in use."""
         owner = self.owner
         for group in self.groups.values():
             assert invariants.check(group.txn) == []

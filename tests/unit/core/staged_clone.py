@@ -1,4 +1,4 @@
-"""A clone step by step, from a copy of the state. As with a deleted snapshot, its slices may be freed meanwhile."""
+"""Runs a clone step by step from a copy of the state. As with a deleted snapshot, its slices may be freed meanwhile."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class StagedClone:
         self.pieces: Iterator[ClonePiece] = clone_walk.pieces(self.view, top, cred)
 
     def grow(self, count: int) -> Result | None:
-        """The next `count` pieces; None when there are none left."""
+        """Copy the next `count` pieces. Return None if there are none left."""
         batch = tuple(islice(self.pieces, count))
         if not batch:
             return None
@@ -45,21 +45,21 @@ class StagedClone:
         return self.world.apply(Item(self.world.session, self.seq, 0, self.op))[0]
 
     def drop(self, limit: int = 1000) -> int:
-        """Give it up, and remove what there is of it; how many steps that took."""
+        """Abort the clone and delete the partial copy. Return the number of steps that this took."""
         result = self.world.serve(e.DropClone(self.world.session, self.seq))
         steps = result.count
         orphans = () if result.inode is None else (result.inode,)
         while True:
-            while orphans and self.world.serve(e.Reap(tuple([one.ino for one in orphans]), 1)).first:
+            while orphans and self.world.serve(e.Reap(tuple([inode.ino for inode in orphans]), 1)).first:
                 steps += 1
             result = self.world.serve(e.Sweep(self.world.volume, limit, (), 1 << 62))
             if not result.count:
                 return steps
-            orphans = tuple([one for one, _ in result.survivors if not one.nlink])
+            orphans = tuple([inode for inode, _ in result.survivors if not inode.nlink])
             steps += 1
 
     def run(self, count: int = 3) -> Result:
-        """All of it; refused, nothing is left of it."""
+        """Run the whole clone, `count` pieces per step. If a step is refused, delete the partial copy."""
         while (result := self.grow(count)) is not None:
             if result.errno:
                 break

@@ -1,4 +1,4 @@
-"""Access control lists as values: bytes, validity, modes, inheritance and access, beside second formulations of each rule."""
+"""ACL encoding, validation, modes, inheritance and access checks, each compared with an independent statement of the rule."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.kit import acl_text
 PERM = st.integers(0, 7)
 IDS = st.integers(1, 4)
 MODES = st.integers(0, 0o7777)
-#: The tags in any order, as letters, to say with a regular expression what a good list is.
+#: A letter for each tag, so that a regular expression can describe valid ACLs.
 LETTERS = {USER_OBJ: "U", USER: "u", GROUP_OBJ: "G", GROUP: "g", MASK: "M", OTHER: "O"}
 
 
 @st.composite
-def lists(draw: st.DrawFn) -> Acl:
-    """Good lists, named entries and masks or not."""
-    users = [AclEntry(USER, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
-    groups = [AclEntry(GROUP, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
+def valid_acls(draw: st.DrawFn) -> Acl:
+    """Generate valid ACLs, with and without named entries and a mask."""
+    users = [AclEntry(USER, draw(PERM), uid) for uid in draw(st.lists(IDS, max_size=2))]
+    groups = [AclEntry(GROUP, draw(PERM), gid) for gid in draw(st.lists(IDS, max_size=2))]
     mask = [AclEntry(MASK, draw(PERM))] if users or groups or draw(st.booleans()) else []
     return (
         AclEntry(USER_OBJ, draw(PERM)),
@@ -50,23 +50,23 @@ def is_valid(entries: Acl) -> bool:
 
 
 @pytest.mark.full
-@given(lists())
-def test_bytes_are_those_that_the_kernel_knows(entries: Acl) -> None:
+@given(valid_acls())
+def test_acls_round_trip_in_the_kernel_xattr_format(entries: Acl) -> None:
     value = acl.encode(entries)
     assert acl.decode(value) == entries
     assert acl_text.to_bytes(acl_text.to_text(value)) == value
 
 
 @given(st.binary(max_size=60) | st.binary(max_size=60).map(lambda tail: b"\2\0\0\0" + tail))
-def test_any_bytes_are_a_list_or_a_refusal(value: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_fs_error(value: bytes) -> None:
     with contextlib.suppress(FsError):
         acl.require_valid(acl.decode(value))
 
 
 @pytest.mark.full
-@given(lists() | ANY)
-def test_a_list_is_good_when_its_tags_are_in_order(entries: Acl) -> None:
-    letters = "".join(LETTERS[one.tag] for one in entries)
+@given(valid_acls() | ANY)
+def test_an_acl_is_valid_exactly_if_its_tags_are_in_order(entries: Acl) -> None:
+    letters = "".join(LETTERS[entry.tag] for entry in entries)
     assert is_valid(entries) == bool(re.fullmatch("UGM?O|Uu*Gg*MO", letters))
 
 
@@ -80,51 +80,53 @@ def test_a_list_is_good_when_its_tags_are_in_order(entries: Acl) -> None:
         (b"\2\0\0\0" + bytes(8 * 512), errno.E2BIG),
     ],
 )
-def test_what_is_no_list(value: bytes, number: int) -> None:
+def test_malformed_acl_bytes_are_rejected_with_the_right_errno(value: bytes, number: int) -> None:
     with pytest.raises(FsError) as refusal:
         acl.decode(value)
     assert refusal.value.errno == number
 
 
-def test_the_longest_list_is_a_page() -> None:
+def test_the_largest_acl_fits_in_one_page() -> None:
     entries = acl.decode(b"\2\0\0\0" + bytes(8 * acl.ENTRIES_MAX))
     assert 4088 < len(acl.encode(entries)) <= 4096
 
 
 @pytest.mark.full
-@given(lists(), MODES)
-def test_a_chmod_leaves_a_list_that_has_the_mode(entries: Acl, mode: int) -> None:
+@given(valid_acls(), MODES)
+def test_chmod_updates_the_acl_mode_bits_and_keeps_named_entries(entries: Acl, mode: int) -> None:
     after = acl.with_mode(entries, mode)
     assert acl.mode_bits(after) == mode & 0o777
     assert is_valid(after)
-    named = [one for one in entries if one.tag in (USER, GROUP)]
-    assert [one for one in after if one.tag in (USER, GROUP)] == named
-    if acl.says_more(entries):  # then the group's own entry keeps what it has
-        assert [one for one in after if one.tag == GROUP_OBJ] == [one for one in entries if one.tag == GROUP_OBJ]
+    named = [entry for entry in entries if entry.tag in (USER, GROUP)]
+    assert [entry for entry in after if entry.tag in (USER, GROUP)] == named
+    if acl.says_more(entries):  # chmod changes the mask, not the owning group's entry
+        assert [entry for entry in after if entry.tag == GROUP_OBJ] == [entry for entry in entries if entry.tag == GROUP_OBJ]
 
 
 @pytest.mark.full
-@given(lists(), MODES)
-def test_what_is_inherited_is_no_more_than_both(entries: Acl, mode: int) -> None:
-    got = acl.inherit(entries, 0o100000 | mode)
-    assert got.mode == 0o100000 | mode & ~0o777 | (acl.mode_bits(entries) & mode & 0o777)
-    assert (got.access is not None) == acl.says_more(entries)
-    if got.access is not None:
-        assert acl.mode_bits(got.access) == got.mode & 0o777
-        assert [(one.tag, one.id) for one in got.access] == [(one.tag, one.id) for one in entries]
-        assert all(mine.perm & ~given.perm == 0 for mine, given in zip(got.access, entries, strict=True))
+@given(valid_acls(), MODES)
+def test_an_inherited_acl_grants_no_more_than_the_default_acl_and_the_mode(entries: Acl, mode: int) -> None:
+    inherited = acl.inherit(entries, 0o100000 | mode)
+    assert inherited.mode == 0o100000 | mode & ~0o777 | (acl.mode_bits(entries) & mode & 0o777)
+    assert (inherited.access is not None) == acl.says_more(entries)
+    if inherited.access is not None:
+        assert acl.mode_bits(inherited.access) == inherited.mode & 0o777
+        assert [(entry.tag, entry.id) for entry in inherited.access] == [(entry.tag, entry.id) for entry in entries]
+        assert all(
+            entry.perm & ~default_entry.perm == 0 for entry, default_entry in zip(inherited.access, entries, strict=True)
+        )
 
 
 @pytest.mark.full
-@given(lists(), PERM, st.integers(1, 5), st.sets(st.integers(1, 5)))
-def test_access_is_as_acl_5_has_it(entries: Acl, want: int, uid: int, groups: set[int]) -> None:
-    """acl(5), said once more with sets of rights: that of the first user of that name, else a group's that has all."""
+@given(valid_acls(), PERM, st.integers(1, 5), st.sets(st.integers(1, 5)))
+def test_access_checks_follow_the_acl_man_page(entries: Acl, want: int, uid: int, groups: set[int]) -> None:
+    """As in acl(5), the first matching user entry decides. Otherwise a single matching group entry must grant all rights."""
     owner = 5
-    rights = {letter: [one for one in entries if LETTERS[one.tag] == letter] for letter in "UuGgMO"}
+    rights = {letter: [entry for entry in entries if LETTERS[entry.tag] == letter] for letter in "UuGgMO"}
     mask = rights["M"][0].perm if rights["M"] else 7
-    users = [one.perm & mask for one in rights["u"] if one.id == uid]
-    of_groups = [one.perm & mask for one in rights["g"] if one.id in groups]
-    of_groups += [one.perm & mask for one in rights["G"] if owner in groups]
+    users = [entry.perm & mask for entry in rights["u"] if entry.id == uid]
+    of_groups = [entry.perm & mask for entry in rights["g"] if entry.id in groups]
+    of_groups += [entry.perm & mask for entry in rights["G"] if owner in groups]
     if users:
         granted = [users[0]]
     elif of_groups:
@@ -135,12 +137,12 @@ def test_access_is_as_acl_5_has_it(entries: Acl, want: int, uid: int, groups: se
 
 
 def test_an_entry_without_an_id_belongs_to_no_group() -> None:
-    """A group of number 2^32-1 is not that of every entry."""
+    """Entries without an ID store 2^32-1, which must not match a group with that number."""
     entries = acl.decode(acl_text.to_bytes("u::rwx,u:1:rwx,g::---,m::rwx,o::---"))
     assert not acl.permits(entries, 4, 9, 5, {0xFFFFFFFF}.__contains__)
 
 
-def test_a_barring_group_takes_permissions_and_gives_none() -> None:
+def test_a_barring_group_can_deny_access_but_never_grants_it() -> None:
     rows = (acl.USER_OBJ, 7, 0), (acl.GROUP_OBJ, 4, 0), (acl.GROUP, 3, 8), (acl.MASK, 7, 0), (acl.OTHER, 5, 0)
     entries = tuple(acl.AclEntry(*row) for row in rows)
     assert [acl.permits(entries, want, 9, 5, {6}.__contains__, (8,)) for want in (4, 2, 1)] == [False, False, True]

@@ -12,7 +12,7 @@ from keelfs.core.entry import ROOT, SetAttrValid
 from tests.unit.core.core_script import after
 
 
-def test_a_given_ctime_neither_goes_back_nor_into_the_future() -> None:
+def test_an_explicit_ctime_is_clamped_between_the_old_ctime_and_now() -> None:
     script = after("create /f 0644")
     before = script.inode("/f")
 
@@ -27,10 +27,10 @@ def test_a_given_ctime_neither_goes_back_nor_into_the_future() -> None:
 def test_a_client_cannot_hide_a_change_behind_an_old_ctime() -> None:
     script = after("create /f 0644")
     world, ino = script.world, script.ino("/f")
-    cut = e.SetAttr(ino, SetAttrValid.SIZE | SetAttrValid.CTIME, 0, 0, 0, 1, 0, 0, 1, ROOT)
-    assert world.inode_of(cut).ctime_ns == world.now_ns
+    truncation = e.SetAttr(ino, SetAttrValid.SIZE | SetAttrValid.CTIME, 0, 0, 0, 1, 0, 0, 1, ROOT)
+    assert world.inode_of(truncation).ctime_ns == world.now_ns
     at_ns = world.now_ns - CTIME_AGE_NS - 1
-    (journaled,) = world.apply(e.Item(world.session, 10**6, 0, replace(cut, valid=SetAttrValid.SIZE), at_ns))
+    (journaled,) = world.apply(e.Item(world.session, 10**6, 0, replace(truncation, valid=SetAttrValid.SIZE), at_ns))
     assert (journaled.inode.mtime_ns, journaled.inode.ctime_ns) == (at_ns, world.now_ns)
 
 
@@ -56,7 +56,7 @@ def test_only_a_truncation_or_chown_of_a_file_removes_its_capabilities(make: str
     assert script.run("getxattr /x security.capability") == ("c" if keeps else "ENODATA")
 
 
-def test_clearing_privileges_alone_gives_back_the_space_of_the_capabilities() -> None:
+def test_kill_suidgid_alone_removes_file_capabilities() -> None:
     script = after("create /f 0755; setxattr /f security.capability c*20000")
     script.setattr("/f", SetAttrValid.KILL_SUIDGID)
     assert script.run("listxattr /f") == "none"
@@ -67,15 +67,15 @@ def test_a_chown_by_an_owner_outside_the_group_clears_setgid_without_group_execu
     assert script.inode("/f").mode & 0o7777 == 0o644
 
 
-def test_a_chmod_together_with_a_chgrp_keeps_setgid_by_the_new_group() -> None:
+def test_a_combined_chmod_and_chgrp_checks_setgid_against_the_new_group() -> None:
     script = after("mkdir /d 0755; chown /d 7 9; as 7:7")
     script.setattr("/d", SetAttrValid.MODE | SetAttrValid.GID, mode=0o2755, gid=7)
     assert script.inode("/d").mode & 0o7777 == 0o2755
 
 
-@pytest.mark.parametrize(("who", "mode"), [("root", 0o4777), ("1:1", 0o777)])
-def test_a_truncation_keeps_setuid_only_for_root(who: str, mode: int) -> None:
-    assert after(f"umask 0; create /f 4777; as {who}; truncate /f 1").inode("/f").mode & 0o7777 == mode
+@pytest.mark.parametrize(("caller", "mode"), [("root", 0o4777), ("1:1", 0o777)])
+def test_a_truncation_keeps_setuid_only_for_root(caller: str, mode: int) -> None:
+    assert after(f"umask 0; create /f 4777; as {caller}; truncate /f 1").inode("/f").mode & 0o7777 == mode
 
 
 def test_an_access_acl_lets_a_user_truncate_touch_and_change_attributes() -> None:
@@ -85,7 +85,7 @@ def test_an_access_acl_lets_a_user_truncate_touch_and_change_attributes() -> Non
     )
 
 
-def test_a_change_of_an_attribute_returns_the_inode_with_a_new_ctime_and_version() -> None:
+def test_an_xattr_change_returns_the_inode_with_a_new_ctime_and_version() -> None:
     script = after("create /f 0644")
     world, before = script.world, script.inode("/f")
     for op in (e.SetXattr(before.ino, b"user.a", b"b", 0, ROOT), e.RemoveXattr(before.ino, b"user.a", ROOT)):

@@ -1,4 +1,4 @@
-"""Many operations in one entry: what the core remembers between them must not outlive its truth."""
+"""Many operations in one entry: values that the core caches between them must not become stale."""
 
 from __future__ import annotations
 

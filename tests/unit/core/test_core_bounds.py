@@ -1,4 +1,4 @@
-"""What a client can make large inside one inode has a limit, is charged, and is taken apart in steps."""
+"""Everything that a client can grow inside one inode is limited, charged to quotas, and deleted in bounded steps."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def used(world: World) -> int:
 
 
 @pytest.mark.full
-def test_the_attributes_of_an_inode_have_a_limit_that_dumps_and_clones_can_carry() -> None:
+def test_an_inode_at_the_xattr_limit_can_be_cloned_and_dumped() -> None:
     world = World()
     ino = create(world, b"f")
     count = XATTRS_BYTES_MAX // XATTR_VALUE_MAX
@@ -56,7 +56,7 @@ def test_the_attributes_of_an_inode_have_a_limit_that_dumps_and_clones_can_carry
     check_reload(world.txn)
 
 
-def test_a_file_with_a_full_list_of_attributes_can_be_loaded_from_the_trash() -> None:
+def test_a_trashed_file_with_a_full_xattr_list_survives_dump_and_load() -> None:
     world, name = World('{"trash_days": 1}'), b"n" * 255
     ino = create(world, name)
     for n in range(256):
@@ -74,19 +74,22 @@ def test_long_targets_of_symbolic_links_are_charged() -> None:
 
 
 @pytest.mark.full
-def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
+def test_a_byte_limit_implies_an_inode_limit() -> None:
     world = World('{"capacity_bytes": 40960}')
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(bytes=4096))).errno
     assert quotas.gauges(world.txn, top)[1].total == INODES_FREE + 1
     for parent, capacity, refusal in ((top.ino, INODES_FREE + 1, errno.EDQUOT), (world.root, 7, errno.ENOSPC)):
         items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(capacity + 1)]
-        assert [one.errno for one in world.apply(*items)] == [0] * capacity + [refusal]
+        assert [result.errno for result in world.apply(*items)] == [0] * capacity + [refusal]
     assert invariants.check(world.txn) == []
 
 
 def scatter(world: World, ino: Ino, count: int, *, chunk: int = 0, start: int = 0, each: int = 1) -> int:
-    """Write `count` single bytes with holes between them, `each` from one slice. Returns the first errno."""
+    """Write `count` single bytes with holes between them. Return the highest errno, or 0.
+
+    `each` is the number of bytes that share one slice.
+    """
     first = world.do(e.AllocateIds(e.SLICE_IDS, count)).first
     pieces = [e.NewSlice(chunk, 2 * (start + n), first + n // each, each, n % each, 1) for n in range(count)]
     errors = [world.do(e.CommitSlices(ino, tuple(pieces[at : at + 1024]), 0, False)).errno for at in range(0, count, 1024)]
@@ -97,7 +100,7 @@ def truncate(ino: Ino, size: int) -> e.SetAttr:
     return e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, ROOT)
 
 
-def test_inline_data_that_a_truncation_leaves_whole_is_charged() -> None:
+def test_inline_data_kept_after_a_truncation_is_charged() -> None:
     world = World('{"capacity_bytes": 1048576}')
     first = world.do(e.AllocateIds(e.SLICE_IDS, 20)).first
     for n in range(20):
@@ -130,7 +133,7 @@ def test_a_chunk_has_a_limit_of_extents_and_of_slices(count: int, each: int) -> 
     assert world.do(e.CopyRange(ino, 0, ino, CHUNK_BYTES, CHUNK_BYTES)).count == 2 * ranges.STEP_EXTENTS
 
 
-def test_a_commit_takes_few_chunks_if_they_are_full() -> None:
+def test_a_commit_to_several_heavily_fragmented_chunks_fails_with_e2big() -> None:
     world = World()
     ino = create(world, b"f")
     for chunk in range(2):
@@ -144,19 +147,19 @@ def test_a_commit_takes_few_chunks_if_they_are_full() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["reap", "sweep", "destroy"])
-def test_a_step_of_deletion_is_bounded_however_many_large_files_it_meets(how: str) -> None:
+@pytest.mark.parametrize("operation", ["reap", "sweep", "destroy"])
+def test_a_deletion_step_is_bounded_even_with_many_large_files(operation: str) -> None:
     world = World()
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
     files = tuple(create(world, b"%d" % n, top) for n in range(6))
     for ino in files:
         assert scatter(world, ino, 700) == 0
-    if how == "sweep":
+    if operation == "sweep":
         world.serve(e.RemoveTree(world.root, b"d", True, ROOT))
     else:
         world.apply(*[Item(world.session, 0, 0, e.Unlink(top, b"%d" % n, ROOT)) for n in range(6)])
     step = {"reap": e.Reap(files, 256), "sweep": e.Sweep(world.volume, 400, (), 1 << 62), "destroy": e.DestroyVolume(1, 400)}[
-        how
+        operation
     ]
     for steps in range(1, 4):
         assert not world.serve(step).errno
@@ -173,7 +176,7 @@ def test_space_beyond_the_end_of_a_file_is_truncated_in_steps() -> None:
     assert used(world) == 0
 
 
-def test_a_piece_of_a_clone_has_few_slices() -> None:
+def test_a_clone_splits_a_fragmented_file_into_small_pieces() -> None:
     world = World()
     ino = create(world, b"f")
     for chunk in range(4):
@@ -187,10 +190,10 @@ def lock(ino: Ino, owner: int, first: int, last: int, *, wait: bool = False) -> 
 
 
 def with_locks_and_results(world: World, files: int, results: int) -> None:
-    made = world.apply(
+    created = world.apply(
         *[Item(world.session, 0, 0, e.Create(world.root, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(files)]
     )
-    world.apply(*[Item(world.session, 0, 0, lock(one.inode.ino, 1, 0, 0)) for one in made if one.inode])
+    world.apply(*[Item(world.session, 0, 0, lock(result.inode.ino, 1, 0, 0)) for result in created if result.inode])
     world.apply(*[Item(world.session, 1 + n, 0, e.FinishDeletes(())) for n in range(results)])
 
 
@@ -225,24 +228,24 @@ def test_a_volume_is_destroyed_after_its_sessions_have_closed_in_steps() -> None
 def test_one_acknowledgement_deletes_a_limited_number_of_results() -> None:
     world, count = World(), machine.FORGET_MAX + 500
     with_locks_and_results(world, 0, count)
-    for left in (500, 0):
+    for remaining in (500, 0):
         world.apply(Item(world.session, 0, count, e.FinishDeletes(())))
-        assert (reads.results_kept(world.txn, world.session), invariants.check(world.txn)) == (left, [])
+        assert (reads.results_kept(world.txn, world.session), invariants.check(world.txn)) == (remaining, [])
 
 
-def test_an_entry_takes_few_operations_on_files_with_many_extents_even_if_these_are_still_on_their_way() -> None:
+def test_work_estimates_count_extents_including_those_of_unapplied_operations() -> None:
     world = World()
     full, small, copy = create(world, b"full"), create(world, b"small"), create(world, b"copy")
     assert (scatter(world, full, 2048), scatter(world, small, 1)) == (0, 0)
     work = Work(world.txn)
 
-    def of(op: e.Op) -> float:
+    def estimate(op: e.Op) -> float:
         return work.add(Item(world.session, 1, 0, op))
 
-    assert max(of(truncate(small, 0)), of(truncate(copy, 0))) < 8
-    assert min(of(truncate(full, 0)), of(e.CopyRange(full, 0, copy, 0, MIB))) > WORK_MAX // 2
+    assert max(estimate(truncate(small, 0)), estimate(truncate(copy, 0))) < 8
+    assert min(estimate(truncate(full, 0)), estimate(e.CopyRange(full, 0, copy, 0, MIB))) > WORK_MAX // 2
     assert work.units > WORK_MAX
     work = Work(world.txn, [work])
-    assert of(truncate(copy, 0)) > WORK_MAX // 2
+    assert estimate(truncate(copy, 0)) > WORK_MAX // 2
     work = Work(world.txn)
-    assert of(truncate(copy, 0)) < 8
+    assert estimate(truncate(copy, 0)) < 8

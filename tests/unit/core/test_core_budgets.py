@@ -1,4 +1,4 @@
-"""space/budgets.py: what was removed leaves every quota, and budgets bound it (I48)."""
+"""Removed files no longer count against any quota, and are bounded by trash budgets instead (space/budgets.py, I48)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MIB = 1 << 20
 
 
 class Tenant(World):
-    """/t has a quota of 4 MiB."""
+    """A volume with a trash, in which /t has a quota of 4 MiB."""
 
     def __init__(self) -> None:
         super().__init__('{"trash_days":1}')
@@ -49,10 +49,10 @@ class Tenant(World):
 
 @pytest.fixture
 def world() -> Iterator[Tenant]:
-    made = Tenant()
-    yield made
-    assert invariants.check(made.txn) == []
-    check_reload(made.txn)
+    tenant = Tenant()
+    yield tenant
+    assert invariants.check(tenant.txn) == []
+    check_reload(tenant.txn)
 
 
 def test_removing_frees_every_quota_and_restoring_can_be_refused(world: Tenant) -> None:
@@ -63,15 +63,15 @@ def test_removing_frees_every_quota_and_restoring_can_be_refused(world: Tenant) 
     old = world.remove(world.top)
     world.file(world.top, MIB, Cred(7, 7, skip_checks=True))
     world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, None))
-    back = e.Rename(Ino(old.parent), b"%d-%d-f" % (world.top, old.ino), world.top, b"old", 0, ROOT)
-    assert world.do(back).errno == errno.EDQUOT
+    restore = e.Rename(Ino(old.parent), b"%d-%d-f" % (world.top, old.ino), world.top, b"old", 0, ROOT)
+    assert world.do(restore).errno == errno.EDQUOT
     world.inode_of(e.RemoveTree(world.top, b"f", True, ROOT))
     world.serve(e.Reap(tuple(reads.orphans(world.txn)), 10))
-    assert not world.do(back).errno
+    assert not world.do(restore).errno
     assert quotas.of_owner(world.txn, world.volume, keys.USER, 7).bytes == MIB
 
 
-def test_without_evictions_and_with_nested_quotas_the_trash_stops_at_budget_plus_quota(world: Tenant) -> None:
+def test_the_trash_is_capped_at_budget_plus_quota_even_with_nested_quotas(world: Tenant) -> None:
     for number in range(6):
         inner = world.mkdir(world.top, b"%d" % number, 100 * MIB)
         world.file(inner, 2 * MIB)
@@ -81,24 +81,24 @@ def test_without_evictions_and_with_nested_quotas_the_trash_stops_at_budget_plus
     assert world.kept(world.top) == 8 * MIB
 
 
-def test_a_file_larger_than_the_budget_pushes_nothing_out(world: Tenant) -> None:
+def test_a_file_larger_than_the_budget_bypasses_the_trash(world: Tenant) -> None:
     world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.top, Limits(bytes=4 * MIB, trash_bytes=MIB)))
     world.file(world.top, 2 * MIB)
     assert not world.remove(world.top).nlink
 
 
-@pytest.mark.parametrize("how", ["evicted", "in an evicted tree", "never named"])
-def test_open_files_without_a_name_are_bounded(world: Tenant, how: str) -> None:
-    taken = 0
+@pytest.mark.parametrize("case", ["evicted", "in an evicted tree", "never named"])
+def test_space_used_by_open_unlinked_files_is_bounded(world: Tenant, case: str) -> None:
+    accepted = 0
     for _ in range(9):
         place = world.mkdir(world.top, b"d")
-        ino = world.inode_of(e.TmpFile(place, 0o600, 0, ROOT)).ino if how == "never named" else world.file(place, 0)
-        taken += not world.grow(ino, 2 * MIB)
-        victims = (world.remove(place).ino,) if how == "evicted" else ()
+        ino = world.inode_of(e.TmpFile(place, 0o600, 0, ROOT)).ino if case == "never named" else world.file(place, 0)
+        accepted += not world.grow(ino, 2 * MIB)
+        victims = (world.remove(place).ino,) if case == "evicted" else ()
         victims += (world.remove(world.top, b"d").ino,)
         world.serve(e.Sweep(world.volume, 99, (ino,), 1 << 62, victims=victims))
         world.serve(e.Sweep(world.volume, 99, (ino,), 1 << 62))
-    assert taken == 4
+    assert accepted == 4
 
 
 @pytest.mark.parametrize("whole_tree", [False, True])
@@ -111,7 +111,7 @@ def test_a_file_in_the_trash_cannot_grow_without_bound(world: Tenant, whole_tree
     assert world.do(e.Link(ino, world.top, b"again", ROOT)).errno == errno.ENOENT
 
 
-def test_an_evicted_tree_is_free_space_while_it_is_deleted(world: Tenant) -> None:
+def test_an_evicted_tree_counts_as_free_space_while_it_is_being_deleted(world: Tenant) -> None:
     world.serve(e.SetVolume(world.volume, f'{{"capacity_bytes":{2 * MIB}}}'))
     world.file(world.mkdir(world.root, b"d"), 2 * MIB)
     world.serve(e.Sweep(world.volume, 99, (), 1 << 62, victims=(world.remove(world.root, b"d").ino,)))
@@ -130,7 +130,7 @@ def test_a_large_tree_does_not_delay_the_deletion_of_a_small_one(world: Tenant) 
 
 
 @pytest.mark.parametrize("prefix", [keys.REMOVAL, keys.BUDGET, keys.QUEUE])
-def test_lost_records_are_repaired(prefix: bytes) -> None:
+def test_lost_budget_records_are_repaired(prefix: bytes) -> None:
     world = Tenant()
     world.file(world.top, MIB)
     world.remove(world.top)

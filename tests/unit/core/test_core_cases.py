@@ -1,7 +1,7 @@
 """Golden scenarios: every file in cases/ is a script whose results are written under its commands.
 
-`REWRITE_CASES=1 pytest tests/unit/core/test_core_cases.py` writes what the core answers today; look at the difference before
-it is committed. The first line may be `settings {...}`.
+`REWRITE_CASES=1 pytest tests/unit/core/test_core_cases.py` rewrites the files with the core's current results; review the diff
+before you commit it. The first line of a file may be `settings {...}`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ INDENT = "    "
 
 
 def replay(text: str) -> str:
-    """The same file with the results that the core gives."""
+    """Run a scenario, and return its text with the core's actual results under the commands."""
     lines = [line.rstrip() for line in text.splitlines()]
     settings = "{}"
     if lines and lines[0].startswith("settings "):
@@ -35,15 +35,15 @@ def replay(text: str) -> str:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda path: path.stem)
-def test_case(case: Path) -> None:
+def test_a_golden_scenario_gives_its_recorded_results(case: Path) -> None:
     text = case.read_text()
-    now = replay(text)
+    actual = replay(text)
     if os.environ.get("REWRITE_CASES"):
-        case.write_text(now)
-        text = now
-    assert now.splitlines() == text.splitlines()
-    assert "!!" not in now, "an invariant is broken"
+        case.write_text(actual)
+        text = actual
+    assert actual.splitlines() == text.splitlines()
+    assert "!!" not in actual, "an invariant is broken"
 
 
-def test_there_are_cases() -> None:
+def test_golden_scenario_files_are_found() -> None:
     assert len(CASES) >= 8

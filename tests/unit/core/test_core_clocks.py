@@ -1,4 +1,4 @@
-"""Files get the time of day of their entry, which may be wrong. Things expire by the steady time alone."""
+"""File timestamps use the wall clock of their entry, which may be wrong. Expiry depends only on the steady time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WRONG = pytest.mark.parametrize("wrong_ns", [25 * HOUR, -25 * HOUR, 3650 * DAY, 
 
 
 class Clocked(World):
-    """The leader's clock is off by `wrong_ns`."""
+    """A world whose leader's wall clock is off by `wrong_ns`."""
 
     wrong_ns = 0
 
@@ -31,25 +31,25 @@ class Clocked(World):
         return machine.apply(self.txn, Entry(self.index, self.now_ns, items, wall_ns=self.now_ns + self.wrong_ns))
 
     def file(self, name: bytes) -> Inode:
-        made = self.do(e.Create(self.root, name, 0o644, 0, True, ROOT)).inode
-        assert made is not None
-        return made
+        inode = self.do(e.Create(self.root, name, 0o644, 0, True, ROOT)).inode
+        assert inode is not None
+        return inode
 
     def remove(self, name: bytes) -> None:
         self.file(name)
         assert not self.do(e.Unlink(self.root, name, ROOT)).errno
 
     def trashed(self) -> int:
-        """How many files are left after a sweep."""
+        """Sweep the trash, and return how many files are left in it."""
         while self.serve(e.Sweep(self.volume, 100, (), self.index)).count:
             pass
-        kept = trash.of_volume(self.txn, self.volume)
-        assert kept is not None
-        return len(list(trash.origins(self.txn, kept.ino)))
+        volume_trash = trash.of_volume(self.txn, self.volume)
+        assert volume_trash is not None
+        return len(list(trash.origins(self.txn, volume_trash.ino)))
 
 
 @WRONG
-def test_the_trash_keeps_its_days_whatever_the_clock_says(wrong_ns: int) -> None:
+def test_trash_retention_does_not_depend_on_the_wall_clock(wrong_ns: int) -> None:
     world = Clocked()
     world.remove(b"before")
     world.wrong_ns = wrong_ns
@@ -62,7 +62,7 @@ def test_the_trash_keeps_its_days_whatever_the_clock_says(wrong_ns: int) -> None
     assert world.trashed() == 0
 
 
-def test_an_hour_that_the_clock_shows_again_keeps_its_new_files() -> None:
+def test_files_trashed_in_a_repeated_wall_clock_hour_do_not_expire_early() -> None:
     world = Clocked()
     world.remove(b"first")
     world.waited_ns, world.wrong_ns = world.waited_ns + 20 * HOUR, -20 * HOUR
@@ -72,7 +72,7 @@ def test_an_hour_that_the_clock_shows_again_keeps_its_new_files() -> None:
 
 
 @WRONG
-def test_files_get_the_real_time_right_after_a_correction(wrong_ns: int) -> None:
+def test_timestamps_are_correct_right_after_the_clock_is_fixed(wrong_ns: int) -> None:
     world = Clocked()
     world.wrong_ns = wrong_ns
     during = world.file(b"during")
@@ -83,7 +83,7 @@ def test_files_get_the_real_time_right_after_a_correction(wrong_ns: int) -> None
 
 
 @WRONG
-def test_a_grace_period_ends_on_time(wrong_ns: int) -> None:
+def test_a_soft_quota_grace_period_does_not_depend_on_the_wall_clock(wrong_ns: int) -> None:
     world = Clocked()
     world.serve(e.SetQuota(world.volume, e.QUOTA_USER, 7, Limits(soft_inodes=1, grace_s=3600)))
 
@@ -106,24 +106,25 @@ def test_a_commit_sets_no_mtime_after_its_ctime() -> None:
     assert written.mtime_ns == written.ctime_ns == world.now_ns
 
 
-def test_a_sweep_spares_a_file_that_was_created_after_its_list_while_the_clock_was_behind() -> None:
+def test_a_sweep_keeps_a_possibly_open_new_file_even_if_the_clock_is_behind() -> None:
+    """The file was created after the sweep's list of open files was taken."""
     world = Clocked()
     top = world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
     assert top is not None
     since, world.wrong_ns = world.index, -DAY
-    made = world.do(e.Create(top.ino, b"open", 0o644, 0, True, ROOT)).inode
-    assert made is not None
+    inode = world.do(e.Create(top.ino, b"open", 0o644, 0, True, ROOT)).inode
+    assert inode is not None
     world.serve(e.RemoveTree(world.root, b"d", True, ROOT))
     world.serve(e.Sweep(world.volume, 100, (), since))
-    assert reads.getattr(world.txn, made.ino).nlink == 0
+    assert reads.getattr(world.txn, inode.ino).nlink == 0
 
 
 @WRONG
-def test_the_position_of_a_mirror_has_the_steady_time(wrong_ns: int) -> None:
+def test_mirror_positions_use_the_steady_time(wrong_ns: int) -> None:
     world = Clocked()
     world.wrong_ns = wrong_ns
-    has_ns = world.now_ns
-    world.serve(e.NoteMirror("mirror", "host:1", world.index, has_ns))
-    assert [(one.now_ns, one.reported_ns) for one in positions.all_positions(world.txn)] == [
-        (has_ns, machine.last_time(world.txn))
+    mirrored_ns = world.now_ns
+    world.serve(e.NoteMirror("mirror", "host:1", world.index, mirrored_ns))
+    assert [(position.now_ns, position.reported_ns) for position in positions.all_positions(world.txn)] == [
+        (mirrored_ns, machine.last_time(world.txn))
     ]

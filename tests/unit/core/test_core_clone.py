@@ -1,4 +1,4 @@
-"""Clones while their source changes: the copy is the source as it was at one index, and every rule holds after every step."""
+"""Clones while their source changes: the copy is the source as it was at one index, and invariants hold after each step."""
 
 from __future__ import annotations
 
@@ -29,56 +29,67 @@ PICK = st.integers(0, 1000)
 
 def contents(txn: DictTxn, ino: int) -> list[Any]:
     """Chunks with their extents, and the bytes of those that are inline."""
-    found: list[Any] = []
+    chunks: list[Any] = []
     for key, value in txn.scan(keys.chunks(ino)):
         row = extents.decode(value)
-        found.append((keys.short_at(key, 9), row, [txn.data[keys.inline(one.slice)] for one in row if one.inline]))
-    return found
+        chunks.append((keys.short_at(key, 9), row, [txn.data[keys.inline(extent.slice)] for extent in row if extent.inline]))
+    return chunks
 
 
-def picture(txn: DictTxn, top: int) -> list[Any]:
-    """All that a copy has to have, in the order of the listings; hard links are told by the first place of their inode."""
+def describe_tree(txn: DictTxn, top: int) -> list[Any]:
+    """Return everything that a copy must preserve, in listing order. A hard link appears as its inode's first position."""
     places: dict[int, int] = {}
-    shown: list[Any] = []
+    records: list[Any] = []
 
     def show(ino: int, name: bytes, depth: int) -> None:
         if ino in places:
-            shown.append((depth, name, places[ino]))
+            records.append((depth, name, places[ino]))
             return
-        places[ino] = len(shown)
-        i = reads.getattr(txn, ino)
-        lists = [acl_store.kept(txn, number).value if number else b"" for number in (i.acl, i.default_acl)]
+        places[ino] = len(records)
+        inode = reads.getattr(txn, ino)
+        acls = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
         attributes = [(key[9:], value) for key, value in txn.scan(keys.xattrs(ino))]
         target = txn.get(keys.symlink(ino))
-        plain = (i.mode, i.uid, i.gid, i.size, i.rdev, i.allocated, i.atime_ns, i.mtime_ns, i.flags, i.xattr_list)
-        shown.append((depth, name, plain, lists, attributes, target, contents(txn, ino)))
+        plain = (
+            inode.mode,
+            inode.uid,
+            inode.gid,
+            inode.size,
+            inode.rdev,
+            inode.allocated,
+            inode.atime_ns,
+            inode.mtime_ns,
+            inode.flags,
+            inode.xattr_list,
+        )
+        records.append((depth, name, plain, acls, attributes, target, contents(txn, ino)))
         for _, value in txn.scan(keys.listings(ino)):
             below, _, name = codec.decode_listing(value)
             show(below, name, depth + 1)
 
     show(top, b"", 0)
-    return shown
+    return records
 
 
 class Clones(RuleBasedStateMachine):
-    """A small tree that changes, up to two clones of parts of it under way."""
+    """A small tree that changes while up to two clones of its parts are in progress."""
 
     @initialize()
     def start(self) -> None:
         self.world = World()
         self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000)).first
-        self.made = 0
+        self.name_count = 0
         self.deleted: set[int] = set()  # slices whose objects are gone
         self.clones: list[tuple[StagedClone, list[Any], int]] = []
         top = self.world.inode_of(e.MkDir(self.world.root, b"top", 0o755, 0, ROOT))
         self.top = top.ino
         for n in range(8):
-            made = self.world.inode_of(e.Create(top.ino, self.name(), 0o644, 0, True, ROOT))
-            self.lay(made, n // 2 % 2 * UNIT, inline=n % 2 == 1, chunk=0)
+            file = self.world.inode_of(e.Create(top.ino, self.name(), 0o644, 0, True, ROOT))
+            self.write_unit(file, n // 2 % 2 * UNIT, inline=n % 2 == 1, chunk=0)
 
-    def inodes(self, of: str = "any") -> list[Inode]:
-        """What has a name."""
-        found = [codec.decode_inode(keys.number_at(key), value) for key, value in self.world.txn.scan(keys.INODE)]
+    def inodes(self, kind: str = "any") -> list[Inode]:
+        """Return the inodes of this kind that have a name and are not part of an unfinished clone."""
+        all_inodes = [codec.decode_inode(keys.number_at(key), value) for key, value in self.world.txn.scan(keys.INODE)]
         staged = {
             clone.first + n
             for _, value in self.world.txn.scan(keys.CLONE)
@@ -86,19 +97,19 @@ class Clones(RuleBasedStateMachine):
             for n in range(clone.numbers)
         }
         return [
-            one
-            for one in found
-            if one.nlink and one.ino not in staged and (of == "any" or (one.is_dir if of == "dir" else one.is_reg))
+            inode
+            for inode in all_inodes
+            if inode.nlink and inode.ino not in staged and (kind == "any" or (inode.is_dir if kind == "dir" else inode.is_reg))
         ]
 
-    def pick(self, number: int, of: str = "any") -> Inode | None:
-        """Low numbers, which come often, are not the root."""
-        found = self.inodes(of)
-        return found[(number + 1) % len(found)] if found else None
+    def pick(self, number: int, kind: str = "any") -> Inode | None:
+        """Pick an inode by number. The offset keeps 0, which Hypothesis draws often, from selecting the root."""
+        candidates = self.inodes(kind)
+        return candidates[(number + 1) % len(candidates)] if candidates else None
 
     def name(self) -> bytes:
-        self.made += 1
-        return b"n%d" % self.made
+        self.name_count += 1
+        return b"n%d" % self.name_count
 
     def slice(self) -> int:
         self.next_slice += 1
@@ -121,9 +132,9 @@ class Clones(RuleBasedStateMachine):
     def write(self, which: int, at: int, inline: bool, chunk: int) -> None:
         if (file := self.pick(which, "file")) is None:
             return
-        self.lay(file, at * UNIT, inline=inline, chunk=chunk)
+        self.write_unit(file, at * UNIT, inline=inline, chunk=chunk)
 
-    def lay(self, file: Inode, at: int, *, inline: bool, chunk: int) -> None:
+    def write_unit(self, file: Inode, at: int, *, inline: bool, chunk: int) -> None:
         number = self.slice()
         data = b"%04d" % (number % 10_000) * 1024 if inline else b""
         piece = e.NewSlice(0 if inline else chunk, at, number, UNIT, 0, UNIT, data)
@@ -131,9 +142,9 @@ class Clones(RuleBasedStateMachine):
 
     @rule(source=PICK, to=PICK)
     def copy(self, source: int, to: int) -> None:
-        one, other = self.pick(source, "file"), self.pick(to, "file")
-        if one is not None and other is not None and one.ino != other.ino:
-            assert self.world.do(e.CopyRange(one.ino, 0, other.ino, UNIT, 2 * UNIT)).errno == 0
+        source_file, target_file = self.pick(source, "file"), self.pick(to, "file")
+        if source_file is not None and target_file is not None and source_file.ino != target_file.ino:
+            assert self.world.do(e.CopyRange(source_file.ino, 0, target_file.ino, UNIT, 2 * UNIT)).errno == 0
 
     @rule(which=PICK, size=st.integers(0, 3))
     def truncate(self, which: int, size: int) -> None:
@@ -143,7 +154,7 @@ class Clones(RuleBasedStateMachine):
 
     @rule(which=PICK, count=st.integers(1, 5))
     def allocate(self, which: int, count: int) -> None:
-        """From two whole chunks on, one record stands for several."""
+        """Preallocate space. Two or more whole chunks are stored as a single record."""
         if (file := self.pick(which, "file")) is not None:
             assert self.world.do(e.Fallocate(file.ino, 0, UNIT, count * CHUNK_BYTES)).errno == 0
 
@@ -155,16 +166,16 @@ class Clones(RuleBasedStateMachine):
 
     @rule(which=PICK, uid=st.integers(0, 2))
     def change(self, which: int, uid: int) -> None:
-        one = self.pick(which)
-        assert one is not None
+        inode = self.pick(which)
+        assert inode is not None
         valid = e.SetAttrValid.UID | e.SetAttrValid.MTIME
-        assert self.world.do(e.SetAttr(one.ino, valid, 0, uid, 0, 0, 0, self.world.index, 0, ROOT)).errno == 0
-        if one.is_dir or one.is_reg:
-            assert self.world.do(e.SetXattr(one.ino, b"user.%d" % uid, b"%d" % self.world.index, 0, ROOT)).errno == 0
+        assert self.world.do(e.SetAttr(inode.ino, valid, 0, uid, 0, 0, 0, self.world.index, 0, ROOT)).errno == 0
+        if inode.is_dir or inode.is_reg:
+            assert self.world.do(e.SetXattr(inode.ino, b"user.%d" % uid, b"%d" % self.world.index, 0, ROOT)).errno == 0
 
     @rule(which=PICK)
     def remove(self, which: int) -> None:
-        """Some name goes, with its inode where it was the last."""
+        """Remove a name, and reap its inode if that was the last name."""
         parent = self.pick(which, "dir") if which % 4 == 3 else reads.getattr(self.world.txn, self.top)
         assert parent is not None
         entries = reads.readdir(self.world.txn, parent.ino, 0, 100).entries
@@ -172,10 +183,10 @@ class Clones(RuleBasedStateMachine):
             if entry.dentry.ino == self.top:  # wherever it was moved
                 continue
             op = e.RmDir if entry.dentry.type == 4 else e.Unlink
-            left = self.world.do(op(parent.ino, entry.name, ROOT)).inode
-            if left is not None:
-                if not left.nlink:
-                    self.world.serve(e.Reap((left.ino,), 10))
+            removed = self.world.do(op(parent.ino, entry.name, ROOT)).inode
+            if removed is not None:
+                if not removed.nlink:
+                    self.world.serve(e.Reap((removed.ino,), 10))
                     self.delete_objects()
                 return
 
@@ -190,9 +201,9 @@ class Clones(RuleBasedStateMachine):
 
     @rule()
     def delete_objects(self) -> None:
-        """What the leader gives to clients: nothing that was queued since a clone under way looked."""
+        """Delete the objects that the leader would hand to clients: those queued before any running clone began."""
         before_ns = min((as_of_ns for _, _, as_of_ns in self.clones), default=2**63)
-        due = tuple([one.slice for one in reads.pending_deletions(self.world.txn) if one.queued_ns < before_ns])
+        due = tuple([deletion.slice for deletion in reads.pending_deletions(self.world.txn) if deletion.queued_ns < before_ns])
         if due:
             self.deleted.update(due)
             assert self.world.serve(e.FinishDeletes(due)).count == len(due)
@@ -200,7 +211,7 @@ class Clones(RuleBasedStateMachine):
     # --- clones -------------------------------------------------------------------------------------------------------
 
     def begin(self, which: int, where: int) -> None:
-        """Mostly of the directory that most is in, to the root."""
+        """Start a clone, usually of the directory `top` into the root."""
         top = self.pick(which) if which % 4 == 3 else reads.getattr(self.world.txn, self.top)
         parent = self.pick(where, "dir") if where % 4 == 3 else reads.getattr(self.world.txn, self.world.root)
         assert top is not None
@@ -211,11 +222,11 @@ class Clones(RuleBasedStateMachine):
                 StagedClone(self.world, top.ino, parent.ino, self.name())
             return
         clone = StagedClone(self.world, top.ino, parent.ino, self.name())
-        self.clones.append((clone, picture(self.world.txn, top.ino), as_of_ns))
+        self.clones.append((clone, describe_tree(self.world.txn, top.ino), as_of_ns))
 
     @rule(which=PICK, where=PICK, count=st.integers(1, 3))
     def clone(self, which: int, where: int, count: int) -> None:
-        """One begins, or takes a step."""
+        """Advance a clone by one step, sometimes starting a new clone first."""
         if not self.clones or (which % 8 == 7 and len(self.clones) < 2):
             self.begin(which, where)
         if self.clones:
@@ -230,7 +241,7 @@ class Clones(RuleBasedStateMachine):
     def complete(self, which: int) -> None:
         at = which % len(self.clones)
         clone = self.clones[at][0]
-        while clone in [one for one, _, _ in self.clones]:
+        while clone in [running for running, _, _ in self.clones]:
             self.grow(at, 3)
 
     def grow(self, at: int, count: int) -> None:
@@ -248,7 +259,7 @@ class Clones(RuleBasedStateMachine):
             clone.drop(2)
         else:
             assert placed.inode is not None
-            assert picture(self.world.txn, placed.inode.ino) == expected
+            assert describe_tree(self.world.txn, placed.inode.ino) == expected
             assert clone.place() == placed._replace(again=True)
         del self.clones[at]
 
@@ -268,19 +279,19 @@ class Clones(RuleBasedStateMachine):
         assert not self.used_slices() & self.deleted
 
     def used_slices(self) -> set[int]:
-        return {one.slice for _, value in self.world.txn.scan(keys.CHUNK) for one in extents.slices(value)}
+        return {extent.slice for _, value in self.world.txn.scan(keys.CHUNK) for extent in extents.slices(value)}
 
     def teardown(self) -> None:
-        """The same log gives the same bytes."""
+        """Check that replaying the log gives an identical state."""
         if hasattr(self, "world"):
-            again = DictTxn()
+            replayed = DictTxn()
             for entry in self.world.log:
-                machine.apply(again, entry)
-            assert again.data == self.world.txn.data
+                machine.apply(replayed, entry)
+            assert replayed.data == self.world.txn.data
 
 
 @pytest.mark.budget(full_s=25)
-def test_clones_during_random_changes(budget: Budget) -> None:
+def test_a_clone_equals_its_source_at_the_start_despite_concurrent_changes(budget: Budget) -> None:
     budget.run_machine(Clones, steps=80, examples=8)
 
 
@@ -293,13 +304,13 @@ def with_files(count: int) -> World:
     parent = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     number = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
     for n in range(count):
-        made = world.inode_of(e.Create(parent.ino, b"f%d" % n, 0o644, 0, True, ROOT))
+        file = world.inode_of(e.Create(parent.ino, b"f%d" % n, 0o644, 0, True, ROOT))
         pieces = tuple([e.NewSlice(chunk, 0, number + 3 * n + chunk, UNIT, 0, UNIT) for chunk in range(3)])
-        assert world.do(e.CommitSlices(made.ino, pieces, 0, False)).errno == 0
+        assert world.do(e.CommitSlices(file.ino, pieces, 0, False)).errno == 0
     return world
 
 
-def test_a_volume_that_is_destroyed_takes_unfinished_clones_along() -> None:
+def test_destroying_a_volume_removes_its_unfinished_clones() -> None:
     world = with_files(3)
     clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
     clone.grow(3)
@@ -313,7 +324,7 @@ def test_a_volume_that_is_destroyed_takes_unfinished_clones_along() -> None:
     assert world.serve(e.DropClone(world.session, clone.seq)) == Result()
 
 
-def test_a_large_file_of_an_unfinished_clone_goes_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_file_of_an_aborted_clone_is_deleted_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree_removal, "CHUNKS_MAX", 1)
     world = with_files(2)
     for ino, name in ((world.resolve("d"), b"copy"), (world.resolve("d/f0"), b"file")):
@@ -327,8 +338,10 @@ def test_a_large_file_of_an_unfinished_clone_goes_in_steps(monkeypatch: pytest.M
 
 
 def test_the_clone_of_an_allocated_file_counts_all_of_its_chunks() -> None:
-    """One record stands for all of them. Counted as one chunk, the clone evaded quotas, and truncating it made the volume
-    read-only."""
+    """Regression: one record that covered many chunks was counted as one chunk.
+
+    The clone then evaded quotas, and truncating it made the volume read-only.
+    """
     world = World()
     file = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, ROOT))
     assert world.do(e.Fallocate(file.ino, 0, 0, 10 * CHUNK_BYTES)).errno == 0
@@ -344,10 +357,10 @@ def test_the_clone_of_an_allocated_file_counts_all_of_its_chunks() -> None:
     assert invariants.check(world.txn) == []
 
 
-def test_steps_come_in_order_and_only_what_was_built_gets_a_place() -> None:
+def test_clone_steps_out_of_order_are_refused() -> None:
     world = with_files(2)
     clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
-    assert clone.place().errno == errno.ENOENT  # and this is what the seq has answered for good
+    assert clone.place().errno == errno.ENOENT  # the result for this seq is final, so start a new clone
     clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
     clone.grow(1)
     clone.used = 0
@@ -359,12 +372,12 @@ def test_steps_come_in_order_and_only_what_was_built_gets_a_place() -> None:
 
 
 def top_of(clone: StagedClone) -> Ino:
-    """A client can guess the numbers of an unfinished copy."""
+    """Return the top inode of an unfinished copy, whose number a client could guess."""
     return Ino(codec.decode_clone(clone.world.txn.data[keys.clone(clone.world.session, clone.seq)]).first)
 
 
-def test_a_copy_gets_no_name_inside_itself() -> None:
-    """The cycle put the volume into quarantine."""
+def test_a_clone_cannot_be_placed_inside_itself() -> None:
+    """Regression: the cycle put the volume into quarantine."""
     world = with_files(1)
     target = world.inode_of(e.MkDir(world.root, b"target", 0o755, 0, ROOT))
     clone = StagedClone(world, world.resolve("d"), target.ino, b"copy")
@@ -376,7 +389,7 @@ def test_a_copy_gets_no_name_inside_itself() -> None:
 
 
 @pytest.mark.parametrize("days", [0, 1])
-def test_a_file_that_a_client_has_removed_from_a_copy_gets_no_further_name(days: int) -> None:
+def test_a_clone_fails_if_a_file_that_it_must_link_was_removed_from_the_copy(days: int) -> None:
     world = with_files(1)
     world.serve(e.SetVolume(world.volume, f'{{"trash_days": {days}}}'))
     world.do(e.Link(world.resolve("d/f0"), world.resolve("d"), b"second", ROOT))

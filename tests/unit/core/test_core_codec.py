@@ -1,4 +1,4 @@
-"""Values survive encoding, are the same bytes each time, stay small, and damage is always CorruptState."""
+"""Encoded values round-trip, are deterministic and stay small. Decoding a damaged value raises only CorruptState."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from keelfs.core.model import Dentry, Inode, SessionRecord, StateSettings, Usage
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
-#: What 64-bit seconds and a fraction can say.
+#: The range of 64-bit seconds plus a fraction, in nanoseconds.
 FAR = st.integers(-(2**63) * 10**9, 2**63 * 10**9 - 1)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
 KINDS = {
@@ -34,8 +34,8 @@ KINDS = {
 
 @st.composite
 def inodes(draw: st.DrawFn) -> Inode:
-    kind, own = draw(st.sampled_from(list(KINDS.values())))
-    fields = {"rdev": 0, "allocated": 0, "next_cookie": 0} | {own: draw(U64)}
+    kind, type_field = draw(st.sampled_from(list(KINDS.values())))
+    fields = {"rdev": 0, "allocated": 0, "next_cookie": 0} | {type_field: draw(U64)}
     return Inode(
         ino=draw(U64),
         mode=kind | draw(st.integers(0, 0o7777)),
@@ -61,9 +61,9 @@ RESULTS = st.one_of(
 
 @pytest.mark.full
 @given(INODES)
-def test_inode(inode: Inode) -> None:
+def test_an_inode_round_trips_and_has_the_expected_size(inode: Inode) -> None:
     value = codec.encode_inode(inode)
-    assert codec.decode_inode(inode.ino, value) is inode  # remembered
+    assert codec.decode_inode(inode.ino, value) is inode  # from the codec's cache
     assert codec.decode_inode(inode.ino, bytes(bytearray(value))) == inode
     rare = inode.acl or inode.default_acl or inode.flags
     if all(-(2**63) <= time < 2**63 for time in (inode.atime_ns, inode.mtime_ns)):
@@ -72,7 +72,7 @@ def test_inode(inode: Inode) -> None:
         assert len(value) == 127
 
 
-def test_an_inode_is_made_and_encoded_by_position() -> None:
+def test_the_order_of_inode_fields_is_stable() -> None:
     """codec.py and inode_creation.new_inode rely on this order."""
     assert Inode._fields == (
         *("ino", "mode", "uid", "gid", "nlink", "size", "volume", "parent", "rdev", "allocated", "next_cookie"),
@@ -83,19 +83,21 @@ def test_an_inode_is_made_and_encoded_by_position() -> None:
 
 @pytest.mark.full
 @given(RESULTS)
-def test_result(result: Result) -> None:
+def test_a_result_round_trips(result: Result) -> None:
     assert codec.decode_result(codec.encode_result(result)) == result
 
 
 @given(U64, st.integers(0, 15), U64, st.binary(min_size=1, max_size=255))
-def test_entry(ino: int, kind: int, cookie: int, name: bytes) -> None:
+def test_dentries_and_listing_entries_round_trip(ino: int, kind: int, cookie: int, name: bytes) -> None:
     assert codec.decode_dentry(codec.encode_dentry(ino, kind, cookie)) == Dentry(ino, kind, cookie)
     assert codec.decode_listing(codec.encode_listing(ino, kind, name)) == (ino, kind, name)
 
 
 @pytest.mark.full
 @given(U32, U64, st.binary(max_size=40), TEXT, I64, st.booleans(), U64)
-def test_records(small: int, large: int, secret: bytes, text: str, time: int, flag: bool, seq: int) -> None:
+def test_session_volume_and_accounting_records_round_trip(
+    small: int, large: int, secret: bytes, text: str, time: int, flag: bool, seq: int
+) -> None:
     session = SessionRecord(large, small, seq, secret, text, time, 5)
     assert codec.decode_session(large, codec.encode_session(session), 5) == session
     volume = Volume(small, text, large, text * 2, time, flag)
@@ -132,19 +134,19 @@ DECODERS: dict[str, Callable[[bytes], Any]] = {
 @pytest.mark.full
 @pytest.mark.parametrize("name", DECODERS)
 @given(value=st.binary(max_size=130) | st.binary(max_size=130).map(lambda tail: b"\x01" + tail))
-def test_damage_is_one_kind_of_error(name: str, value: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_corrupt_state(name: str, value: bytes) -> None:
     with contextlib.suppress(CorruptState):
         DECODERS[name](value)
 
 
 @pytest.mark.parametrize("name", sorted(set(DECODERS) - {"key"}))
-def test_nothing_and_another_version_are_damage(name: str) -> None:
+def test_an_empty_value_or_unknown_version_is_corrupt(name: str) -> None:
     for value in (b"", b"\x7f" * 91, b"\xff" * 13):
         with pytest.raises(CorruptState):
             DECODERS[name](value)
 
 
-def test_a_ledger_with_acls_neither_on_nor_off_is_damage() -> None:
+def test_a_ledger_with_an_invalid_acl_flag_is_corrupt() -> None:
     value = codec.encode_ledger_of(0, 0, StateSettings(0, 0, 0, acl=True))
     with pytest.raises(CorruptState):
         codec.decode_ledger(value[:1] + value[1:].replace(b"\1", b"\2"))
@@ -152,7 +154,7 @@ def test_a_ledger_with_acls_neither_on_nor_off_is_damage() -> None:
 
 @pytest.mark.full
 @given(RESULTS, st.data())
-def test_a_cut_result_is_damage(result: Result, data: st.DataObject) -> None:
+def test_a_truncated_or_padded_result_is_corrupt(result: Result, data: st.DataObject) -> None:
     value = codec.encode_result(result)
     with pytest.raises(CorruptState):
         codec.decode_result(value[: data.draw(st.integers(0, len(value) - 1))])
@@ -171,7 +173,7 @@ def test_a_file_with_a_ten_byte_name_takes_at_most_200_bytes() -> None:
     assert sum(len(key) + len(value) for key, value in pairs) <= 200
 
 
-def test_order_of_keys_is_order_of_numbers() -> None:
+def test_keys_sort_in_numeric_order() -> None:
     numbers = [0, 1, 255, 256, 2**32 - 1, 2**32, 2**63, 2**64 - 1]
     for make in (
         keys.inode,
@@ -179,11 +181,11 @@ def test_order_of_keys_is_order_of_numbers() -> None:
         lambda number: keys.listing(7, number),
         lambda number: keys.chunk(number, 0),
     ):
-        made = [make(number) for number in numbers]
-        assert made == sorted(made)
+        encoded = [make(number) for number in numbers]
+        assert encoded == sorted(encoded)
 
 
-def test_prefixes_are_one_byte_and_different() -> None:
+def test_key_prefixes_are_unique_single_bytes() -> None:
     prefixes = [kind.prefix for kind in keys.TABLE]
     assert len(set(prefixes)) == len(prefixes)
     assert all(len(prefix) == 1 for prefix in prefixes)

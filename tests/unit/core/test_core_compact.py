@@ -1,4 +1,4 @@
-"""compact_chunk: what it refuses, and that nothing but the place of the bytes changes. Random runs: test_core_ranges.py."""
+"""compact_chunk: what it refuses, and that it changes only where the bytes are stored. Random tests: test_core_ranges.py."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.kit.core.core_world import World
 
 
 class File:
-    """0..10 and 10..20 from slices, 20..30 zeros, 30..40 a hole, 40..45 inline."""
+    """A file with two slices at 0..10 and 10..20, zeros at 20..30, a hole at 30..40, and inline data at 40..45."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -45,12 +45,12 @@ class File:
     def compact(self, *ranges: tuple[int, int], number: int = 0, seen: list[Extent] | None = None) -> int:
         if seen is None:
             end = sum(ranges[-1]) if ranges else 0
-            seen = [one for one in self.row if ranges and ranges[0][0] <= one.pos < end]
+            seen = [extent for extent in self.row if ranges and ranges[0][0] <= extent.pos < end]
         op = e.CompactChunk(self.ino, 0, number or self.new, ranges, digest(seen))
         return self.world.do(op).errno
 
 
-def test_only_the_place_of_the_bytes_changes() -> None:
+def test_compaction_replaces_extents_without_changing_the_inode() -> None:
     file = File()
     before = reads.getattr(file.world.txn, file.ino)
     assert file.compact((0, 20), (40, 5)) == 0
@@ -60,7 +60,7 @@ def test_only_the_place_of_the_bytes_changes() -> None:
         Extent(40, 5, file.new, 20, 25, False),
     ]
     assert reads.getattr(file.world.txn, file.ino) == before
-    assert {one.slice for one in reads.pending_deletions(file.world.txn)} == {file.first, file.first + 1}
+    assert {deletion.slice for deletion in reads.pending_deletions(file.world.txn)} == {file.first, file.first + 1}
     assert invariants.check(file.world.txn) == []
 
 
@@ -74,14 +74,14 @@ def test_only_the_place_of_the_bytes_changes() -> None:
         ((0, 30),),  # zeros
         ((0, 45),),  # and a hole
         ((30, 5),),  # nothing but a hole
-        ((50, 5),),  # beyond all
+        ((50, 5),),  # beyond the last extent
         ((0, 10), (30, 5), (40, 5)),
         ((5, 15),),
         ((0, CHUNK_BYTES + 1),),
     ],
 )
-def test_what_is_not_made_of_whole_extents_is_refused(ranges: tuple[tuple[int, int], ...]) -> None:
-    """And nothing is raised: that would stop every node of the cluster."""
+def test_compaction_refuses_ranges_that_are_not_whole_extents(ranges: tuple[tuple[int, int], ...]) -> None:
+    """The refusal must be an errno, because an exception would stop every node of the cluster."""
     file = File()
     before = file.row
     assert file.compact(*ranges) in (errno.EINVAL, errno.EAGAIN)
@@ -90,18 +90,18 @@ def test_what_is_not_made_of_whole_extents_is_refused(ranges: tuple[tuple[int, i
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(0, 25)), max_size=4).map(tuple))
-def test_any_ranges_are_taken_or_refused(ranges: tuple[tuple[int, int], ...]) -> None:
-    """With the right digest; whatever a client sends, nothing else is raised and the state stays sound."""
+def test_compaction_of_arbitrary_ranges_succeeds_or_fails_with_einval(ranges: tuple[tuple[int, int], ...]) -> None:
+    """The digest is correct here. Whatever ranges a client sends, no exception is raised and the state stays sound."""
     file = File()
     value = file.world.txn.data[keys.chunk(file.ino, 0)]
-    seen = extents.within(value, ranges[0][0], sum(ranges[-1])) if ranges and ranges[0][0] < sum(ranges[-1]) else []
-    held = sum(one.length for one in file.row)
-    assert file.compact(*ranges, seen=seen) in (0, errno.EINVAL)
-    assert sum(one.length for one in file.row) == held
+    old_extents = extents.within(value, ranges[0][0], sum(ranges[-1])) if ranges and ranges[0][0] < sum(ranges[-1]) else []
+    bytes_before = sum(extent.length for extent in file.row)
+    assert file.compact(*ranges, seen=old_extents) in (0, errno.EINVAL)
+    assert sum(extent.length for extent in file.row) == bytes_before
     assert invariants.check(file.world.txn) == []
 
 
-def test_a_slice_that_is_used_or_not_ones_own_is_refused() -> None:
+def test_compaction_refuses_a_used_or_unallocated_slice_number() -> None:
     file = File()
     for number in (file.first, file.first + 1, file.first + 20_000, 2**64 - 1):
         assert file.compact((0, 20), number=number) == errno.EINVAL
@@ -109,15 +109,15 @@ def test_a_slice_that_is_used_or_not_ones_own_is_refused() -> None:
     assert file.compact((0, 20)) == errno.EINVAL
 
 
-def test_the_same_bytes_elsewhere_are_a_change() -> None:
-    """Refused although the range looks alike: a piece of it comes from another slice by now."""
+def test_compaction_fails_with_eagain_after_a_concurrent_overwrite() -> None:
+    """The extents have the same positions and lengths as before, but one of them now refers to another slice."""
     file = File()
-    seen = file.row[:2]
+    old_extents = file.row[:2]
     assert not file.world.do(e.CommitSlices(file.ino, (e.NewSlice(0, 0, file.first + 5, 10, 0, 10),), 0, False)).errno
-    assert file.compact((0, 20), seen=seen) == errno.EAGAIN
+    assert file.compact((0, 20), seen=old_extents) == errno.EAGAIN
 
 
-def test_one_op_is_bounded() -> None:
+def test_one_compaction_covers_a_limited_number_of_extents() -> None:
     file = File()
     for at in range(0, EXTENTS_MAX + 2, 1000):
         part = [e.NewSlice(0, 100 + at + n, file.first + 100 + at, 1000, n, 1) for n in range(1000)]
@@ -126,7 +126,7 @@ def test_one_op_is_bounded() -> None:
     assert file.compact((100, EXTENTS_MAX)) == 0
 
 
-def test_ranges_follow_each_other_in_the_new_slice_which_keeps_its_digests() -> None:
+def test_compaction_concatenates_the_ranges_and_stores_the_new_digests() -> None:
     file = File()
     op = e.CompactChunk(file.ino, 0, file.new, ((0, 10), (10, 10), (40, 5)), digest(file.row), bytes(32))
     assert file.world.do(op).errno == 0
@@ -154,7 +154,7 @@ def test_holes_are_not_filled_beyond_the_end_or_in_an_immutable_file() -> None:
     assert world.do(e.CompactChunk(file.ino, 0, file.new, ((0, 45),), digest(file.row[:4]), fills=True)).errno == errno.EPERM
 
 
-def test_the_digest_is_sha_256_of_the_records() -> None:
+def test_the_compaction_digest_is_the_sha_256_of_the_extent_records() -> None:
     """Clients compute it too, from the description in protos/meta.proto."""
     assert digest([Extent(1, 2, 3, 4, 6, False)]) == hashlib.sha256(struct.pack(">IIQII", 1, 2, 3, 4, 6)).digest()
 

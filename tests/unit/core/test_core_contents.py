@@ -29,20 +29,20 @@ def commit(script: Script, *slices: e.NewSlice, mtime_ns: int = 0, **flags: bool
     return result.errno
 
 
-def test_a_commit_that_may_only_extend_changes_no_byte_before_the_end(script: Script) -> None:
+def test_an_extend_only_commit_cannot_overwrite_existing_bytes(script: Script) -> None:
     end = CHUNK_BYTES + 100
     script.run(f"truncate /f {end}")
     assert commit(script, piece(1, end - 1), extends=True) == errno.EPERM
     assert commit(script, piece(1, end), extends=True) == 0
 
 
-@pytest.mark.parametrize(("mtime_ns", "dated", "kept"), [(5, False, True), (1 << 62, False, False), (1 << 62, True, True)])
-def test_a_future_mtime_is_kept_only_if_a_program_set_it(script: Script, mtime_ns: int, dated: bool, kept: bool) -> None:
+@pytest.mark.parametrize(("mtime_ns", "dated", "is_kept"), [(5, False, True), (1 << 62, False, False), (1 << 62, True, True)])
+def test_a_future_mtime_is_kept_only_if_a_program_set_it(script: Script, mtime_ns: int, dated: bool, is_kept: bool) -> None:
     commit(script, piece(1, 0), mtime_ns=mtime_ns, dated=dated)
-    assert script.inode("/f").mtime_ns == (mtime_ns if kept else script.world.now_ns)
+    assert script.inode("/f").mtime_ns == (mtime_ns if is_kept else script.world.now_ns)
 
 
-def test_a_hole_has_no_data_and_joins_nothing(script: Script) -> None:
+def test_a_committed_hole_cannot_have_inline_data_or_join_a_pack(script: Script) -> None:
     assert commit(script, e.NewSlice(0, 0, 0, 1, 0, 1, b"x")) == errno.EINVAL
     assert commit(script, e.NewSlice(0, 0, 0, 1, 0, 1, joins=True)) == errno.EINVAL
 
@@ -56,7 +56,7 @@ def test_a_slice_may_fill_a_chunk(script: Script) -> None:
     assert commit(script, piece(1, 0, CHUNK_BYTES)) == 0
 
 
-def test_an_append_of_nothing_succeeds(script: Script) -> None:
+def test_an_empty_append_succeeds(script: Script) -> None:
     assert commit(script, append=True) == 0
 
 
@@ -96,14 +96,14 @@ def test_an_append_only_file_can_be_allocated_but_not_punched(script: Script) ->
     assert script.world.do(e.Fallocate(ino, fallocate.PUNCH_HOLE | fallocate.KEEP_SIZE, 0, 10)).errno == errno.EPERM
 
 
-def test_nothing_is_copied_into_an_immutable_file(script: Script) -> None:
+def test_copy_range_into_an_immutable_file_fails(script: Script) -> None:
     commit(script, piece(1, 0))
     script.run("flags /g i")
     assert script.world.do(e.CopyRange(script.ino("/f"), 0, script.ino("/g"), 0, 10)).errno == errno.EPERM
 
 
 @pytest.mark.parametrize(("offset", "count", "extents"), [(2, 5, "0:100+5=1@2"), (10, 0, "none")])
-def test_a_copy_returns_both_files(script: Script, offset: int, count: int, extents: str) -> None:
+def test_copy_range_returns_the_inodes_of_both_files(script: Script, offset: int, count: int, extents: str) -> None:
     commit(script, piece(1, 0))
     result = script.world.do(e.CopyRange(script.ino("/f"), offset, script.ino("/g"), 100, 5))
     assert result == e.Result(inode=script.inode("/g"), other=script.inode("/f"), count=count)

@@ -20,7 +20,7 @@ from tests.kit.core.core_world import DictTxn, World
 from tests.unit.core.dump_and_load import Loader, dumped
 from tests.unit.core.staged_clone import StagedClone
 
-#: Reads of one operation: a few for each directory that a walk may reach.
+#: The most keys that one operation may read: a few for each directory that a walk may reach.
 READS_MAX = 4 * (ancestors.REACH + DEPTH_MAX)
 
 
@@ -80,17 +80,20 @@ class Tree(World):
         return self.do(e.Fallocate(ino, 0, 0, size)).errno
 
     def chain(self, name: bytes, levels: int, linked: Ino | None = None) -> list[Ino]:
-        """Nested directories from the top down. The tree grows at its top, which is cheap."""
-        made: list[Ino] = []
+        """Create `levels` nested directories and return them from the top down. Each gets a hard link to `linked`, if given.
+
+        The tree is built from the bottom up, because adding a level at the top is cheap.
+        """
+        directories: list[Ino] = []
         for level in range(levels):
-            made.append(self.mkdir(self.root, b"new"))
-            assert linked is None or not self.link(linked, made[-1])
-            assert not level or not self.move(self.root, name, made[-1], b"d")
+            directories.append(self.mkdir(self.root, b"new"))
+            assert linked is None or not self.link(linked, directories[-1])
+            assert not level or not self.move(self.root, name, directories[-1], b"d")
             assert not self.move(self.root, b"new", self.root, name)
-        return made[::-1]
+        return directories[::-1]
 
     def spread(self, count: int) -> tuple[Ino, list[Ino]]:
-        """A file, and directories that have a name of it each."""
+        """Create `count` directories and a file with a hard link in each. Return the file and the directories."""
         places = [self.mkdir(self.root, b"%d" % number) for number in range(count)]
         file = self.create(places[0], b"f")
         assert not any(self.link(file, place) for place in places[1:])
@@ -100,7 +103,7 @@ class Tree(World):
         while self.txn.get(keys.backlog(ino)) is not None:
             assert not self.serve(e.Recharge(ino)).errno
 
-    def held(self, ino: int) -> int:
+    def usage_bytes(self, ino: int) -> int:
         return quotas.of_directory(self.txn, ino).bytes
 
     def check(self) -> None:
@@ -132,16 +135,16 @@ def test_no_operation_makes_a_tree_deeper_than_the_limit() -> None:
 
 
 @pytest.mark.full
-def test_a_deep_tree_with_a_link_on_each_level_is_written_cloned_and_removed_in_small_steps() -> None:
+def test_operations_on_a_deep_tree_with_hard_links_read_a_bounded_number_of_keys() -> None:
     tree = Tree()
     file = tree.create(tree.root, b"f")
     levels = tree.chain(b"top", 2048, file)
     assert not tree.allocate(file, 1)
     tree.check()
     tree.recharge(file)
-    assert tree.held(tree.root) == 2049 * 4096
+    assert tree.usage_bytes(tree.root) == 2049 * 4096
     assert not StagedClone(tree, levels[0], tree.root, b"copy").run(256).errno
-    assert tree.held(tree.root) == 4097 * 4096
+    assert tree.usage_bytes(tree.root) == 4097 * 4096
     assert not tree.do(e.RemoveTree(tree.root, b"top", True, ROOT)).errno
     while tree.serve(e.Sweep(tree.volume, 500, (), 1 << 62)).count:
         pass
@@ -153,7 +156,7 @@ def test_a_deep_tree_with_a_link_on_each_level_is_written_cloned_and_removed_in_
 
 
 @pytest.mark.full
-def test_a_tree_that_was_deep_once_can_move_down() -> None:
+def test_a_stale_height_does_not_prevent_moving_a_tree_deeper() -> None:
     tree = Tree()
     levels = tree.chain(b"top", 1200)
     assert not tree.move(levels[1], b"d", tree.root, b"rest")
@@ -176,7 +179,7 @@ def test_a_file_has_at_most_65000_names() -> None:
 
 
 @pytest.mark.parametrize(("capacity", "quota", "error"), [(5, 0, errno.ENOSPC), (0, 3, errno.EDQUOT)])
-def test_each_name_counts_as_an_inode(capacity: int, quota: int, error: int) -> None:
+def test_each_hard_link_counts_against_inode_limits(capacity: int, quota: int, error: int) -> None:
     tree = Tree(f'{{"capacity_inodes": {capacity}}}')
     place = tree.mkdir(tree.root, b"d")
     assert not tree.serve(e.SetQuota(tree.volume, e.QUOTA_DIRECTORY, place, Limits(inodes=quota) if quota else None)).errno
@@ -188,11 +191,11 @@ def test_each_name_counts_as_an_inode(capacity: int, quota: int, error: int) -> 
 
 
 @pytest.mark.full
-def test_the_directories_beyond_one_walk_are_charged_in_steps_whatever_happens_meanwhile() -> None:
+def test_a_widely_linked_file_is_recharged_in_steps_despite_concurrent_changes() -> None:
     tree = Tree()
     file, places = tree.spread(2600)
     assert not tree.allocate(file, 4096)
-    assert [tree.held(places[at]) for at in (0, 1000, 1300, -1)] == [4096, 4096, 0, 0]
+    assert [tree.usage_bytes(places[at]) for at in (0, 1000, 1300, -1)] == [4096, 4096, 0, 0]
     assert not tree.serve(e.Recharge(file)).errno
     assert not tree.allocate(file, 8192)
     assert not tree.do(e.Unlink(places[-1], b"f", ROOT)).errno
@@ -200,15 +203,15 @@ def test_the_directories_beyond_one_walk_are_charged_in_steps_whatever_happens_m
     assert not tree.move(places[-3], b"f", places[-4], b"g")
     tree.check()
     tree.recharge(file)
-    assert tree.held(tree.root) == 2598 * 8192
+    assert tree.usage_bytes(tree.root) == 2598 * 8192
     assert not tree.allocate(file, 12288)
     tree.apply(*[Item(tree.session, 0, 0, e.Unlink(place, b"f", ROOT)) for place in places[:-1]])
     assert not tree.do(e.Unlink(places[-4], b"g", ROOT)).errno
-    assert tree.held(tree.root) == tree.held(places[-1]) == 12288
+    assert tree.usage_bytes(tree.root) == tree.usage_bytes(places[-1]) == 12288
     tree.check()
 
 
-def test_wrong_heights_and_charges_of_names_are_found_and_repaired() -> None:
+def test_fsck_repairs_wrong_heights_and_hard_link_charges() -> None:
     tree = Tree()
     file, places = tree.spread(2)
     tree.mkdir(places[0], b"d")
@@ -216,7 +219,7 @@ def test_wrong_heights_and_charges_of_names_are_found_and_repaired() -> None:
     tree.txn.put(keys.backlog(places[0]), codec.encode_backlog(0, again=False))
     tree.txn.put(keys.tree(tree.root), codec.encode_account(quotas.of_directory(tree.txn, tree.root)._replace(height=1)))
     planned = plan.plan(tree.txn)
-    assert [one.number for one in planned.found] == [27, 27, 27]
+    assert [violation.number for violation in planned.found] == [27, 27, 27]
     for step in steps.steps(planned.changes):
         assert not tree.serve(step).errno
     tree.check()

@@ -1,4 +1,4 @@
-"""The digests of slices: when the state keeps them, and when they go."""
+"""The block digests of slices: when the state stores them, and when it deletes them."""
 
 from __future__ import annotations
 
@@ -24,29 +24,30 @@ class Files:
         assert not self.world.do(e.CommitSlices(ino, slices, 0, False)).errno
         assert not invariants.check(self.world.txn)
 
-    def kept(self) -> dict[int, bytes]:
+    def stored_digests(self) -> dict[int, bytes]:
         return {keys.number_at(key): digests.decode(value) for key, value in self.world.txn.scan(keys.DIGESTS)}
 
 
-def test_a_slice_gets_one_for_each_block_or_none() -> None:
+def test_digests_are_stored_only_if_there_is_exactly_one_per_block() -> None:
     files = Files()
     sizes = [(BLOCK + 1, TWO), (BLOCK, TWO), (BLOCK + 1, ONE), (10, ONE[:-1])]
-    for at, (size, given) in enumerate(sizes):
-        files.commit(files.a, e.NewSlice(at, 0, files.first + at, size, 0, 1, digests=given))
+    for at, (size, block_digests) in enumerate(sizes):
+        files.commit(files.a, e.NewSlice(at, 0, files.first + at, size, 0, 1, digests=block_digests))
     files.commit(files.b, e.NewSlice(0, 0, files.first + 9, 1, 0, 1, b"x", digests=ONE))
-    assert files.kept() == {files.first: TWO}
-    near = {files.first + at: b"" for at in range(4)} | files.kept()
+    assert files.stored_digests() == {files.first: TWO}
+    near = {files.first + at: b"" for at in range(4)} | files.stored_digests()
     assert digests.around(files.world.txn, files.a, 2, files.first + 2) == near
-    assert digests.around(files.world.txn, files.b, 0, files.first) == {}  # a file proves the right to its own slices only
+    # A file gives access only to its own slices' digests.
+    assert digests.around(files.world.txn, files.b, 0, files.first) == {}
 
 
-def test_they_never_change_and_go_with_the_last_owner() -> None:
+def test_digests_are_immutable_and_deleted_with_the_last_owner_of_their_slice() -> None:
     files = Files()
     files.commit(files.a, e.NewSlice(0, 0, files.first, 20, 0, 10, digests=ONE))
     files.commit(files.b, e.NewSlice(0, 0, files.first, 20, 10, 10, joins=True, digests=bytes(32)))
     files.commit(files.a, e.NewSlice(0, 0, 0, 0, 0, 10))
-    assert files.kept() == {files.first: ONE}
+    assert files.stored_digests() == {files.first: ONE}
     files.commit(files.b, e.NewSlice(0, 0, files.first + 1, 10, 0, 10, digests=ONE), e.NewSlice(0, 0, 0, 0, 0, 10))
-    assert not files.kept()
+    assert not files.stored_digests()
     files.world.txn.put(keys.digests(files.first), b"\1" + ONE)
-    assert [one.number for one in invariants.check(files.world.txn)] == [13]
+    assert [violation.number for violation in invariants.check(files.world.txn)] == [13]

@@ -1,4 +1,4 @@
-"""The numbers and the catalog of a cluster with several Raft groups."""
+"""ID allocation and the catalog in a cluster with several Raft groups."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.kit.core.core_world import DictTxn, World
 @pytest.mark.full
 @pytest.mark.parametrize("key", keys.FIRST_NUMBER)
 @pytest.mark.budget(quick_s=0.2, full_s=1)
-def test_groups_never_give_the_same_number(key: bytes, budget: Budget) -> None:
+def test_raft_groups_never_allocate_the_same_id(key: bytes, budget: Budget) -> None:
     """Invariant G1, also after skips, and after moves, which raise a counter into another group's stripe."""
     for seed in budget.seeds():
         rng, width = random.Random(seed), numbers.STRIPES.get(key, 1)
         states = {group: DictTxn() for group in (1, 2, 3, numbers.GROUPS_MAX)}
         for group, txn in states.items():
             txn.put(keys.OWN_GROUP, codec.encode_counter(group))
-        given = []
+        allocated = []
         for _ in range(200):
             txn, other = rng.sample(list(states.values()), 2)
             if rng.random() < 0.2:
@@ -37,12 +37,12 @@ def test_groups_never_give_the_same_number(key: bytes, budget: Budget) -> None:
             first = numbers.next_free(txn, key, count)
             assert before <= first <= before + width * numbers.GROUPS_MAX
             txn.put(key, codec.encode_counter(first + count + rng.choice((0, 0, rng.randrange(100 * width)))))
-            given.append((first, first + count))
-        given.sort()
-        assert all(end <= following for (_, end), (following, _) in itertools.pairwise(given))
+            allocated.append((first, first + count))
+        allocated.sort()
+        assert all(end <= following for (_, end), (following, _) in itertools.pairwise(allocated))
 
 
-def test_a_range_that_fits_no_stripe_is_refused_only_with_groups() -> None:
+def test_an_id_range_wider_than_a_stripe_is_refused_only_with_raft_groups() -> None:
     txn, count = DictTxn(), numbers.STRIPES[keys.NEXT_INO] + 1
     assert numbers.next_free(txn, keys.NEXT_INO, count) == 2
     txn.put(keys.OWN_GROUP, codec.encode_counter(1))
@@ -50,30 +50,30 @@ def test_a_range_that_fits_no_stripe_is_refused_only_with_groups() -> None:
         numbers.next_free(txn, keys.NEXT_INO, count)
 
 
-def test_every_operation_takes_numbers_of_its_own_group() -> None:
+def test_every_operation_allocates_ids_from_the_stripes_of_its_group() -> None:
     world = World('{"trash_days": 1}')
     world.serve(e.JoinCatalog(5, (1 << 40,) * 3 + (1000, 1000, 1000)))
     world.serve(e.SetPlace("loaded", 5, 0, How.COPY))
     origins = tuple([LoadOrigin(number, "p", False, 9, "u") for number in (0, 1)])
     loaded = world.serve(e.BeginLoad("loaded", "{}", "dump", 1 << 30, origins)).first
     load = codec.decode_load(world.txn.data[keys.load(loaded)])
-    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0, skip_checks=True), 0))
+    file = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0, skip_checks=True), 0))
     world.do(e.Unlink(world.root, b"f", e.Cred(0, 0, skip_checks=True)))
     allocated = {kind: world.do(e.AllocateIds(kind, 1 << 20)).first for kind in (e.INODE_IDS, e.SLICE_IDS)}
-    inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino + 1))]
+    inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(file.ino + 1))]
     assert inodes, "the trash has made directories"
-    taken = {
+    ids_by_counter = {
         keys.NEXT_VOLUME: [loaded],
         keys.NEXT_ORIGIN: [new for _, new in load.origins],
-        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, made.ino, *inodes, allocated[e.INODE_IDS]],
+        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, file.ino, *inodes, allocated[e.INODE_IDS]],
         keys.NEXT_SLICE: [allocated[e.SLICE_IDS], allocated[e.SLICE_IDS] + (1 << 20) - 1],
         keys.NEXT_SESSION: [world.open_session()],
     }
-    for key, found in taken.items():
-        assert {number // numbers.STRIPES.get(key, 1) % numbers.GROUPS_MAX + 1 for number in found} == {5}, key
+    for key, ids in ids_by_counter.items():
+        assert {number // numbers.STRIPES.get(key, 1) % numbers.GROUPS_MAX + 1 for number in ids} == {5}, key
 
 
-def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() -> None:
+def test_a_catalog_name_has_one_volume_and_only_a_later_move_changes_its_group() -> None:
     """Invariant G2."""
     world = World()
     world.serve(e.JoinCatalog(1, ()))
@@ -102,7 +102,7 @@ def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() ->
         assert world.serve(op).errno == expected, op
 
 
-def test_a_group_does_not_serve_a_volume_that_has_moved_on_without_it() -> None:
+def test_the_catalog_overrides_a_stale_local_copy_of_a_moved_volume() -> None:
     world = World()
     assert catalog.home(world.txn, "vol") == catalog.home(world.txn, "unknown") == 1
     moved = Place(2, 1, reads.volume(world.txn, world.volume).created_ns)

@@ -11,22 +11,22 @@ from tests.unit.core.invariant_damage import DAMAGE, world
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-def test_a_sound_state_breaks_nothing() -> None:
+def test_a_sound_state_violates_no_invariant() -> None:
     assert invariants.check(world().txn) == []
 
 
-def test_every_invariant_is_damaged_once() -> None:
+def test_every_invariant_has_a_damage_case() -> None:
     assert DAMAGE.keys() == invariants.RULES.keys()
 
 
-def test_the_document_has_every_invariant_in_the_words_of_the_code() -> None:
+def test_the_documented_invariants_match_the_code() -> None:
     text = (DOCS / "internals/invariants.md").read_text()
     documented = dict(re.findall(r"^\| I(\d+) \| (.+?) \|", text, re.MULTILINE))
     words = {str(number): rule for number, rule in invariants.RULES.items()}
     assert documented == words
 
 
-def test_the_document_has_every_key() -> None:
+def test_the_documented_keyspace_matches_the_code() -> None:
     text = (DOCS / "internals/keyspace.md").read_text()
     documented = re.findall(r"^\| `(.)` \| (.+?) \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
     assert documented == [(kind.prefix.decode(), kind.name, kind.key, kind.value) for kind in keys.TABLE]

@@ -22,15 +22,15 @@ from tests.unit.core.staged_clone import StagedClone
 
 @pytest.fixture
 def world() -> World:
-    """With the directories `up` and `empty`, and the volume `other` at `up/j`."""
-    made = World()
+    """A world with the directories `up` and `empty`, and a junction to the volume `other` at `up/j`."""
+    new_world = World()
     for name in (b"up", b"empty"):
-        made.do(e.MkDir(made.root, name, 0o777, 0, ROOT))
-    assert not made.serve(e.SetJunction(made.resolve("up"), b"j", "other")).errno
-    return made
+        new_world.do(e.MkDir(new_world.root, name, 0o777, 0, ROOT))
+    assert not new_world.serve(e.SetJunction(new_world.resolve("up"), b"j", "other")).errno
+    return new_world
 
 
-def listed(world: World, volume: str = "vol") -> list[str]:
+def junction_targets(world: World, volume: str = "vol") -> list[str]:
     assert invariants.check(world.txn) == []
     return [name for name, _ in junctions.of_volume(world.txn, reads.volume_by_name(world.txn, volume).id)]
 
@@ -50,10 +50,10 @@ def test_nothing_but_a_detach_changes_a_junction(world: World) -> None:
         (e.SetFlags(world.resolve("empty"), JUNCTION, ROOT), errno.EOPNOTSUPP),
     ]
     assert [(op, world.do(op).errno) for op, _ in refused] == refused
-    assert listed(world) == ["other"]
+    assert junction_targets(world) == ["other"]
     assert not world.serve(e.SetJunction(up, b"j", "")).errno
     assert not world.do(e.RmDir(up, b"j", ROOT)).errno
-    assert listed(world) == []
+    assert junction_targets(world) == []
 
 
 @pytest.mark.parametrize(
@@ -69,45 +69,45 @@ def test_nothing_but_a_detach_changes_a_junction(world: World) -> None:
         ("up/j/new", "third", errno.EPERM),
     ],
 )
-def test_attaches_that_change_nothing(world: World, path: str, target: str, number: int) -> None:
+def test_repeated_or_invalid_junction_attaches_change_nothing(world: World, path: str, target: str, number: int) -> None:
     above, _, name = path.rpartition("/")
     assert world.serve(e.SetJunction(world.resolve(above), name.encode(), target)).errno == number
-    assert listed(world) == ["other"]
+    assert junction_targets(world) == ["other"]
 
 
 def test_a_junction_is_an_empty_directory_in_snapshots_and_clones(world: World) -> None:
     assert not world.do(e.CreateSnapshot(world.root, b"s", ROOT)).errno
-    shown = WithSnapshots(world.txn)
-    old = reads.at_path(shown, world.root, b".snapshots/s/up/j")
-    assert reads.listxattr(shown, old.ino) == []
+    view = WithSnapshots(world.txn)
+    old = reads.at_path(view, world.root, b".snapshots/s/up/j")
+    assert reads.listxattr(view, old.ino) == []
     with pytest.raises(FsError, match="ENODATA"):
-        reads.getxattr(shown, old.ino, junctions.TARGET)
+        reads.getxattr(view, old.ino, junctions.TARGET)
     with pytest.raises(junctions.AtJunction):
-        reads.at_path(shown, world.root, b"up/j/below")
+        reads.at_path(view, world.root, b"up/j/below")
 
     assert not StagedClone(world, world.resolve("up"), world.root, b"copy").run().errno
     copy = reads.at_path(world.txn, world.root, b"copy/j")
-    assert (copy.flags, copy.xattr_list, listed(world)) == (0, 0, ["other"])
+    assert (copy.flags, copy.xattr_list, junction_targets(world)) == (0, 0, ["other"])
 
 
-def test_a_dump_keeps_junctions_and_a_destroyed_volume_none(world: World) -> None:
+def test_junctions_survive_a_dump_and_are_removed_with_their_volume(world: World) -> None:
     Loader(world.txn, dumped(world.txn), "loaded").load()
-    assert listed(world, "loaded") == ["other"]
+    assert junction_targets(world, "loaded") == ["other"]
     world.index = 2000
     while world.serve(e.DestroyVolume(world.volume, 100)).count:
         pass
-    assert len(list(world.txn.scan(keys.JUNCTION))) == len(listed(world, "loaded")) == 1
+    assert len(list(world.txn.scan(keys.JUNCTION))) == len(junction_targets(world, "loaded")) == 1
 
 
-@pytest.mark.parametrize(("lost", "left"), [("listing", ["other"]), ("target", []), ("inode", ["other"])])
-def test_fsck_repairs_junctions(world: World, lost: str, left: list[str]) -> None:
+@pytest.mark.parametrize(("lost", "remaining"), [("listing", ["other"]), ("target", []), ("inode", ["other"])])
+def test_fsck_repairs_junctions(world: World, lost: str, remaining: list[str]) -> None:
     if lost == "inode":
         junctions.enlist(world.txn, world.volume, Ino(999), "third")
     else:
         target = keys.xattr(world.resolve("up/j"), junctions.TARGET)
         world.txn.delete(target if lost == "target" else keys.junction(world.volume, "other"))
     planned = plan(world.txn)
-    assert 60 in {one.number for one in planned.found}
+    assert 60 in {violation.number for violation in planned.found}
     for change in planned.changes:
         world.txn.delete(change.key) if change.new is None else world.txn.put(change.key, change.new)
-    assert listed(world) == left
+    assert junction_targets(world) == remaining

@@ -1,4 +1,4 @@
-"""The record of a session's late writes: what it covers, how large it gets, and when it goes (invariant L4)."""
+"""The record of a session's late writes: what it covers, how large it gets, and when it is deleted (invariant L4)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.core.core_world import World
 
 
 def make(world: World, name: bytes = b"f") -> tuple[int, int]:
-    """A new file, and its version."""
+    """Create a file, and return its inode number and data version."""
     inode = world.inode_of(e.Create(world.root, name, 0o644, 0, True, ROOT))
     return inode.ino, inode.data_version
 
@@ -28,9 +28,9 @@ def append(world: World, ino: int) -> e.CommitSlices:
     return e.CommitSlices(ino, (e.NewSlice(0, 0, number, 9, 0, 9),), 0, False, append=True)
 
 
-def late(world: World, op: e.Op, seen: int, at_ns: int = 0) -> Item:
+def late(world: World, op: e.Op, seen_version: int, at_ns: int = 0) -> Item:
     world.seq += 1
-    return Item(world.session, world.seq, 0, op, at_ns, is_late=True, seen=seen)
+    return Item(world.session, world.seq, 0, op, at_ns, is_late=True, seen=seen_version)
 
 
 def pages(world: World) -> list[bytes]:
@@ -38,16 +38,21 @@ def pages(world: World) -> list[bytes]:
 
 
 @pytest.mark.parametrize("at_ns", [0, 1])
-@pytest.mark.parametrize("theirs", ["none", "before", "in the entry", "after"])
-def test_a_late_append_counts_as_its_own_unless_another_session_has_written(theirs: str, at_ns: int) -> None:
+@pytest.mark.parametrize("other_write", ["none", "before", "in the entry", "after"])
+def test_a_late_append_causes_a_conflict_only_if_another_session_also_wrote(other_write: str, at_ns: int) -> None:
     world = World()
-    ino, seen = make(world)
-    mine, other = late(world, append(world, ino), seen, at_ns), Item(world.open_session(), 1, 0, write(ino))
-    entries = {"none": [[mine]], "before": [[other], [mine]], "in the entry": [[other, mine]], "after": [[mine], [other]]}
-    for items in entries[theirs]:
+    ino, seen_version = make(world)
+    late_append, other = late(world, append(world, ino), seen_version, at_ns), Item(world.open_session(), 1, 0, write(ino))
+    entries = {
+        "none": [[late_append]],
+        "before": [[other], [late_append]],
+        "in the entry": [[other, late_append]],
+        "after": [[late_append], [other]],
+    }
+    for items in entries[other_write]:
         assert not any(result.errno for result in world.apply(*items))
-    assert late_writes.is_rewritten(world.txn, world.session, ino, seen) == (theirs != "none")
-    assert world.apply(late(world, write(ino), seen))[0].errno == (0 if theirs == "none" else errno.EIO)
+    assert late_writes.is_rewritten(world.txn, world.session, ino, seen_version) == (other_write != "none")
+    assert world.apply(late(world, write(ino), seen_version))[0].errno == (0 if other_write == "none" else errno.EIO)
 
 
 def test_only_late_changes_of_contents_are_recorded() -> None:
@@ -63,27 +68,27 @@ def test_only_late_changes_of_contents_are_recorded() -> None:
 def test_a_late_commit_learns_nothing_about_a_file_of_another_volume() -> None:
     """A mirror that lacks that volume must get the same result."""
     world = World()
-    ino, seen = make(world)
+    ino, seen_version = make(world)
     world.do(write(ino))
     world.serve(e.CreateVolume("other", "{}", 0, 0, 0o777))
     other = World.in_volume(world.txn, "other", world.index)
-    assert other.apply(late(other, write(ino), seen))[0].errno == errno.ENOENT
+    assert other.apply(late(other, write(ino), seen_version))[0].errno == errno.ENOENT
 
 
-def test_a_full_page_forgets_the_file_that_was_written_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_late_write_page_evicts_the_least_recently_written_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(late_writes, "PAGES", 1)
     monkeypatch.setattr(late_writes, "PAGE_FILES", 2)
     world = World()
     files = [make(world, name) for name in (b"a", b"b", b"c")]
-    for ino, seen in (files[0], files[1], files[0], files[2]):
-        assert not world.apply(late(world, write(ino), seen))[0].errno
+    for ino, seen_version in (files[0], files[1], files[0], files[2]):
+        assert not world.apply(late(world, write(ino), seen_version))[0].errno
     assert [late_writes.is_rewritten(world.txn, world.session, *file) for file in files] == [False, True, False]
 
 
-def test_the_record_outlasts_an_expiry_and_ends_with_the_session() -> None:
+def test_late_write_records_survive_expiry_until_the_session_is_closed() -> None:
     world = World()
-    ino, seen = make(world)
-    world.apply(late(world, write(ino), seen))
+    ino, seen_version = make(world)
+    world.apply(late(world, write(ino), seen_version))
     for keep in (True, False):
         world.serve(e.CloseSession(world.session, expired=True, keep=keep))
         assert (len(pages(world)), list(invariants.check(world.txn))) == (keep, [])

@@ -1,4 +1,4 @@
-"""Loading a dump, step by step: what contradicts itself is refused as a whole, and what comes twice changes nothing."""
+"""Loading a dump step by step: an inconsistent batch is refused as a whole, and a repeated batch changes nothing."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def file(name: bytes = b"f", size: int = 5, **fields: object) -> Node:
     return Node(name=name, mode=0o100644, size=size, **fields)  # type: ignore[arg-type]
 
 
-def begun(nodes_max: int = 10) -> tuple[World, int]:
+def start_load(nodes_max: int = 10) -> tuple[World, int]:
     world = World()
-    made = world.serve(e.BeginLoad("new", "{}", "d1", nodes_max, (LoadOrigin(0, "old", False, 99, "f00d"),)))
-    assert not made.errno, made
-    return world, made.first
+    result = world.serve(e.BeginLoad("new", "{}", "d1", nodes_max, (LoadOrigin(0, "old", False, 99, "f00d"),)))
+    assert not result.errno, result
+    return world, result.first
 
 
 def put(world: World, volume: int, batch: int, *nodes: Node, owners: tuple[Owner, ...] = ()) -> e.Result:
@@ -116,33 +116,35 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("what", BAD)
-def test_a_dump_is_refused_with(what: str) -> None:
-    world, volume = begun()
-    refused = put(world, volume, 0, *BAD[what])
+@pytest.mark.parametrize("defect", BAD)
+def test_an_invalid_dump_batch_is_refused_without_side_effects(defect: str) -> None:
+    world, volume = start_load()
+    refused = put(world, volume, 0, *BAD[defect])
     assert refused.errno in errno.errorcode, refused
     assert invariants.check(world.txn) == []
-    assert put(world, volume, 0, ROOT, file()).count == 1  # as if it had never come
+    assert put(world, volume, 0, ROOT, file()).count == 1  # the refused batch has left no trace
 
 
-def test_owners_that_cannot_be_are_refused() -> None:
-    world, volume = begun()
+def test_a_dump_with_invalid_owner_limits_is_refused() -> None:
+    world, volume = start_load()
     assert (
         put(world, volume, 0, ROOT, owners=(Owner(number=1, limits=DumpLimits(inodes=1, soft_inodes=2)),)).errno == errno.EINVAL
     )
 
 
-def test_batches_come_in_order_and_count_once() -> None:
-    world, volume = begun()
+def test_load_batches_must_be_in_order_and_are_applied_once() -> None:
+    world, volume = start_load()
     assert put(world, volume, 1, ROOT).errno == errno.EINVAL
     assert put(world, volume, 0, ROOT, file()).count == 1
     assert put(world, volume, 0, ROOT, file()).count == 1
     assert put(world, volume, 0, ROOT, file(b"other")).count == 1
-    assert [one.name for one in reads.readdir(world.txn, reads.volume_by_name(world.txn, "new").root, 0, 9).entries] == [b"f"]
+    assert [entry.name for entry in reads.readdir(world.txn, reads.volume_by_name(world.txn, "new").root, 0, 9).entries] == [
+        b"f"
+    ]
 
 
-def test_a_volume_is_not_seen_before_it_is_complete() -> None:
-    world, volume = begun()
+def test_a_volume_accepts_no_sessions_until_its_load_is_finished() -> None:
+    world, volume = start_load()
     root = reads.volume_by_name(world.txn, "new").root
     put(world, volume, 0, ROOT, file())
     assert world.serve(e.OpenSession(volume, root, b"", "")).errno == errno.ENOENT
@@ -154,17 +156,17 @@ def test_a_volume_is_not_seen_before_it_is_complete() -> None:
     assert put(world, volume, 1, file(b"late")).errno == errno.ENOENT
 
 
-def test_the_same_dump_goes_on_and_another_is_refused() -> None:
-    world, volume = begun()
+def test_a_load_resumes_only_with_the_same_dump() -> None:
+    world, volume = start_load()
     put(world, volume, 0, ROOT)
-    again = world.serve(e.BeginLoad("new", "{}", "d1", 10, ()))
-    assert (again.first, again.count) == (volume, 1)
+    resumed = world.serve(e.BeginLoad("new", "{}", "d1", 10, ()))
+    assert (resumed.first, resumed.count) == (volume, 1)
     assert world.serve(e.BeginLoad("new", "{}", "d2", 10, ())).errno == errno.EEXIST
     assert world.serve(e.BeginLoad("vol", "{}", "d1", 10, ())).errno == errno.EEXIST
 
 
-def test_half_a_volume_can_be_destroyed() -> None:
-    world, volume = begun()
+def test_a_partially_loaded_volume_can_be_destroyed() -> None:
+    world, volume = start_load()
     shared = Chunk(extents=extent(), shared_slices=[7])
     nodes = (ROOT, DIR, file(parent=1, chunks=[Chunk(extents=extent())]), file(b"g", chunks=[shared]), Node(name=b"h", link=2))
     assert put(world, volume, 0, *nodes).count == 1
@@ -175,7 +177,7 @@ def test_half_a_volume_can_be_destroyed() -> None:
     assert put(world, volume, 1, file(b"late")).errno == errno.ENOENT
 
 
-def test_limits_come_along_also_those_of_new_users() -> None:
+def test_quota_limits_and_defaults_survive_dump_and_load() -> None:
     world = World()
     for kind, number, limits in (
         (e.QUOTA_DIRECTORY, world.root, Limits(1 << 20, 9)),
@@ -187,39 +189,39 @@ def test_limits_come_along_also_those_of_new_users() -> None:
     check_reload(world.txn)
 
 
-def test_a_loaded_trash_may_not_say_where_things_were() -> None:
-    world, volume = begun()
-    kept = Node(name=b".trash", mode=0o40755, flags=1 << 31 | 0x10)
+def test_a_loaded_trash_entry_with_an_unknown_origin_is_marked_as_gone() -> None:
+    world, volume = start_load()
+    trash_root = Node(name=b".trash", mode=0o40755, flags=1 << 31 | 0x10)
     hour = Node(name=b"2026-12-18-05", mode=0o40755, parent=1, flags=1 << 31 | 0x10)
     owner = Node(name=b"0", mode=0o40700, parent=2, flags=1 << 31)
-    assert put(world, volume, 0, ROOT, kept, hour, owner, file(b"4711-4712-f", parent=3)).count == 1
+    assert put(world, volume, 0, ROOT, trash_root, hour, owner, file(b"4711-4712-f", parent=3)).count == 1
     assert invariants.check(world.txn) == []
     assert not world.serve(e.FinishLoad(volume, 1, 5)).errno
     root = reads.volume_by_name(world.txn, "new").root
-    (found,) = reads.readdir(world.txn, reads.resolve(world.txn, root, b".trash/2026-12-18-05/0").ino, 0, 9).entries
-    assert trash.origin_of(found.name, None) == (trash.GONE | 4711, b"f")
+    (entry,) = reads.readdir(world.txn, reads.resolve(world.txn, root, b".trash/2026-12-18-05/0").ino, 0, 9).entries
+    assert trash.origin_of(entry.name, None) == (trash.GONE | 4711, b"f")
 
 
 def test_an_attribute_that_cannot_be_set_cannot_be_loaded() -> None:
-    world, volume = begun()
+    world, volume = start_load()
     assert put(world, volume, 0, ROOT, file(xattrs=[Xattr(name=b"system.a", value=b"1")])).errno == errno.EOPNOTSUPP
 
 
-def test_a_volume_that_is_being_loaded_knows_how_far() -> None:
-    world, volume = begun()
+def test_a_missing_or_inconsistent_load_record_violates_an_invariant() -> None:
+    world, volume = start_load()
     del world.txn.data[keys.load(volume)]
-    assert [one.number for one in invariants.check(world.txn)] == [20]
-    world, volume = begun()
+    assert [violation.number for violation in invariants.check(world.txn)] == [20]
+    world, volume = start_load()
     world.txn.data[keys.NEXT_INO] = codec.encode_counter(5)
-    assert {one.number for one in invariants.check(world.txn)} == {15}
+    assert {violation.number for violation in invariants.check(world.txn)} == {15}
 
 
-def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
+def test_times_beyond_64_bit_nanoseconds_survive_dump_and_load() -> None:
     world = World()
     for name, far_ns in ((b"late", 2**62 * 10**9 + 7), (b"early", -(2**62) * 10**9)):
-        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0, skip_checks=True)))
-        both = e.SetAttrValid.ATIME | e.SetAttrValid.MTIME
-        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0, skip_checks=True)))
+        inode = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0, skip_checks=True)))
+        valid = e.SetAttrValid.ATIME | e.SetAttrValid.MTIME
+        changed = world.inode_of(e.SetAttr(inode.ino, valid, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0, skip_checks=True)))
         assert (changed.atime_ns, changed.mtime_ns) == (far_ns, -far_ns)
     check_reload(world.txn)
 
@@ -245,11 +247,11 @@ def test_a_load_does_not_begin_with_an_invalid_header(dump: str, nodes_max: int,
     assert World().serve(e.BeginLoad("new", "{}", dump, nodes_max, origins(*numbers))).errno == errno.EINVAL
 
 
-def test_each_origin_of_a_dump_gets_a_number_of_its_own_while_there_are_any() -> None:
+def test_each_dump_origin_gets_a_new_number_until_the_numbers_run_out() -> None:
     world = World()
     volume = world.serve(e.BeginLoad("new", "{}", "d", 2, origins(0, 5))).first
     stored = json.loads(reads.volume_by_name(world.txn, "new").settings_json)["origins"]
-    assert {number: one["prefix"] for number, one in stored.items()} == {"1": "p0", "2": "p5"}
+    assert {number: origin["prefix"] for number, origin in stored.items()} == {"1": "p0", "2": "p5"}
     put(world, volume, 0, ROOT, file(chunks=[Chunk(extents=extent(number=5 << ORIGIN_SHIFT | 1))]))
     assert reads.read_slices(world.txn, loaded(world, b"f").ino, 0, 1).chunks[0][0].slice == 2 << ORIGIN_SHIFT | 1
     world.txn.put(keys.NEXT_ORIGIN, codec.encode_counter(ORIGINS_MAX - 1))
@@ -263,16 +265,16 @@ def loaded(world: World, path: bytes) -> Inode:
 
 
 def test_a_file_may_continue_in_the_next_batch() -> None:
-    world, volume = begun()
+    world, volume = start_load()
     put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
-    more = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
-    assert put(world, volume, 1, more).count == 2
+    continuation = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
+    assert put(world, volume, 1, continuation).count == 2
     assert loaded(world, b"f").allocated == 9005
-    assert put(world, volume, 2, more).errno == errno.EINVAL
+    assert put(world, volume, 2, continuation).errno == errno.EINVAL
 
 
-def test_devices_owners_and_further_names_are_loaded() -> None:
-    world, volume = begun()
+def test_devices_owners_and_hard_links_are_loaded() -> None:
+    world, volume = start_load()
     nodes = [Node(name=b"c", mode=0o20600, rdev=259, uid=7), Node(name=b"p", mode=0o10600, rdev=259, uid=8)]
     nodes += [Node(name=name, mode=0o40755, uid=uid) for name, uid in ((b"d", 7), (b"e", 8))]
     nodes += [Node(name=b"c", parent=parent, link=1) for parent in (3, 4)]
@@ -281,7 +283,7 @@ def test_devices_owners_and_further_names_are_loaded() -> None:
 
 
 def test_the_digests_of_slices_are_loaded() -> None:
-    world, volume = begun()
+    world, volume = start_load()
     chunk = LoadedChunk(0, extent(), (), ((7, bytes(32)),))
     nodes = (LoadedNode(0, b"", 0o40755, *[0] * 7), LoadedNode(0, b"f", 0o100644, 0, 0, 5, 0, 0, 0, 0, (chunk,)))
     assert world.serve(e.LoadNodes(volume, 0, b"", nodes)).count == 1
@@ -291,16 +293,16 @@ def test_the_digests_of_slices_are_loaded() -> None:
 @pytest.mark.parametrize("first_batch", [0, 3])
 def test_the_depth_of_a_dump_is_bounded_across_batches(first_batch: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load_nodes, "_DEPTH_MAX", 4)
-    world, volume = begun()
+    world, volume = start_load()
     levels = [Node(name=b"d", mode=0o40755, parent=parent) for parent in range(5)]
     assert put(world, volume, 0, ROOT, *levels[:first_batch]).count == 1
     assert put(world, volume, 1, *levels[first_batch:]).errno == errno.ENAMETOOLONG
     assert put(world, volume, 1, *levels[first_batch:4]).count == 2
 
 
-def test_a_loaded_directory_has_a_limit_of_links(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_load_enforces_the_link_limit_of_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load_nodes, "LINK_MAX", 3)
-    world, volume = begun()
+    world, volume = start_load()
     assert put(world, volume, 0, ROOT, DIR, Node(name=b"e", mode=0o40755)).errno == errno.EMLINK
     assert put(world, volume, 0, ROOT, DIR).count == 1
 
@@ -316,7 +318,7 @@ def test_a_loaded_volume_gets_a_trash_unless_the_name_is_taken(name: bytes, days
 
 
 def test_values_at_their_limits_are_loaded() -> None:
-    world, volume = begun()
+    world, volume = start_load()
     whole = Chunk(extents=extent(length=CHUNK_BYTES, number=1, size=CHUNK_BYTES))
     chunks = [whole, Chunk(index=1, extents=extent(length=1)), run(2, 0)]
     nodes = [file(size=FILE_SIZE_MAX, chunks=chunks, xattrs=[Xattr(name=b"user.a", value=bytes(XATTR_VALUE_MAX))])]
@@ -326,12 +328,12 @@ def test_values_at_their_limits_are_loaded() -> None:
 
 
 def test_a_dump_cannot_mark_its_root_as_the_trash_or_a_live_file_as_removed() -> None:
-    world, volume = begun()
+    world, volume = start_load()
     assert put(world, volume, 0, Node(mode=0o40755, flags=TRASH), file(flags=TRASHED | NOATIME)).count == 1
     assert (loaded(world, b"").flags, loaded(world, b"f").flags) == (0, NOATIME)
 
 
 @pytest.mark.parametrize(("kind", "number"), [(e.QUOTA_DIRECTORY, 1), (e.QUOTA_USER, 1 << 32)])
-def test_a_dump_has_limits_only_for_users_and_groups(kind: int, number: int) -> None:
-    world, volume = begun()
+def test_a_dump_owner_must_be_a_valid_user_or_group(kind: int, number: int) -> None:
+    world, volume = start_load()
     assert world.serve(e.LoadNodes(volume, 0, b"", (), (LoadedOwner(kind, number, None),))).errno == errno.EINVAL

@@ -1,4 +1,4 @@
-"""Locks: ranges beside a table of bytes, queues, deadlocks, and what sessions leave behind."""
+"""File locks: byte ranges compared with a naive model, wait queues, deadlocks, and cleanup when a session ends."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.kit.core.soundness import require_sound
 
-#: All that a range may name, in parts few enough to list: bytes at the start, bytes at the end, and what is between them.
+#: The lockable range, split into a few parts: single bytes at the start and at the end, and one part in between.
 PARTS = [*((at, at) for at in range(6)), (6, LAST - 6), *((at, at) for at in range(LAST - 5, LAST + 1))]
 TYPES = st.sampled_from([F_RDLCK, F_WRLCK, F_UNLCK])
 POINTS = st.integers(0, len(PARTS) - 1)
@@ -29,22 +29,22 @@ OWNERS = [LockOwner(1, 1), LockOwner(1, 2), LockOwner(2, 1)]
 
 
 def parts_of(lock: Lock) -> dict[int, int]:
-    """The parts that a lock covers -> its type."""
+    """Return a dict that maps each part covered by the lock to the lock's type."""
     return {at: lock.type for at, (first, last) in enumerate(PARTS) if lock.first <= first and last <= lock.last}
 
 
 class NaiveLocks:
-    """owner -> part -> type, and nothing cleverer."""
+    """A naive model that stores a lock type for each owner and part."""
 
     def __init__(self) -> None:
         self.held: dict[LockOwner, dict[int, int]] = {owner: {} for owner in OWNERS}
 
-    def blocks(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> bool:
+    def blocks(self, owner: LockOwner, type_: int, parts: Sequence[int]) -> bool:
         others = [types for other, types in self.held.items() if other != owner]
-        return type_ != F_UNLCK and any(F_WRLCK in (type_, types[part]) for types in others for part in wanted if part in types)
+        return type_ != F_UNLCK and any(F_WRLCK in (type_, types[part]) for types in others for part in parts if part in types)
 
-    def set(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> None:
-        for part in wanted:
+    def set(self, owner: LockOwner, type_: int, parts: Sequence[int]) -> None:
+        for part in parts:
             self.held[owner].pop(part, None)
             if type_ != F_UNLCK:
                 self.held[owner][part] = type_
@@ -52,28 +52,30 @@ class NaiveLocks:
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_ranges_are_what_a_table_says(budget: Budget) -> None:
+def test_lock_ranges_match_a_naive_model(budget: Budget) -> None:
     @settings(max_examples=100)
     @given(st.lists(st.tuples(st.sampled_from(OWNERS), TYPES, POINTS, POINTS), max_size=30))
     def check(calls: list[tuple[LockOwner, int, int, int]]) -> None:
-        naive, mine = NaiveLocks(), LockSet()
-        for owner, type_, one, other in calls:
-            low, high = sorted((one, other))
-            wanted = Lock(*owner, type_, PARTS[low][0], PARTS[high][1], 1)
+        naive, lock_set = NaiveLocks(), LockSet()
+        for owner, type_, point, other_point in calls:
+            low, high = sorted((point, other_point))
+            request = Lock(*owner, type_, PARTS[low][0], PARTS[high][1], 1)
             blocked = naive.blocks(owner, type_, range(low, high + 1))
-            blockers = mine.blockers(wanted)
+            blockers = lock_set.blockers(request)
             assert bool(blockers) == blocked
             if blocked:
                 assert blockers == sorted(blockers, key=lambda lock: lock.first)
                 continue
             naive.set(owner, type_, range(low, high + 1))
-            mine = mine.set(wanted)
-            found = {
-                owner: {part: type_ for lock in mine.held if lock.who == owner for part, type_ in parts_of(lock).items()}
+            lock_set = lock_set.set(request)
+            actual = {
+                owner: {
+                    part: type_ for lock in lock_set.held if lock.full_owner == owner for part, type_ in parts_of(lock).items()
+                }
                 for owner in OWNERS
             }
-            assert found == naive.held
-            assert not mine.held or locks.decode(locks.encode(mine)) == mine
+            assert actual == naive.held
+            assert not lock_set.held or locks.decode(locks.encode(lock_set)) == lock_set
 
     budget.run_property(check)
 
@@ -83,7 +85,7 @@ def owned(*ranges: tuple[int, int, int], owner: int = 1) -> tuple[Lock, ...]:
 
 
 @pytest.mark.parametrize(
-    ("held", "wanted", "left"),
+    ("held", "requested", "expected"),
     [
         ([(F_WRLCK, 0, 9)], (F_UNLCK, 4, 4), [(F_WRLCK, 0, 3), (F_WRLCK, 5, 9)]),
         ([(F_WRLCK, 0, LAST)], (F_UNLCK, LAST, LAST), [(F_WRLCK, 0, LAST - 1)]),
@@ -98,14 +100,14 @@ def owned(*ranges: tuple[int, int, int], owner: int = 1) -> tuple[Lock, ...]:
     ],
 )
 def test_an_owners_ranges_are_split_and_joined(
-    held: list[tuple[int, int, int]], wanted: tuple[int, int, int], left: list[tuple[int, int, int]]
+    held: list[tuple[int, int, int]], requested: tuple[int, int, int], expected: list[tuple[int, int, int]]
 ) -> None:
-    (request,) = owned(wanted)
-    assert LockSet(owned(*held)).set(request).held == owned(*left)
+    (request,) = owned(requested)
+    assert LockSet(owned(*held)).set(request).held == owned(*expected)
 
 
 @pytest.mark.parametrize("value", [b"", b"\x01\x00", b"\x02\0\x01\0\0", b"\x01\0\x01\0\0", b"\x01\0\0\0\0"])
-def test_damaged_locks_are_noticed(value: bytes) -> None:
+def test_a_malformed_lock_record_raises_corrupt_state(value: bytes) -> None:
     with pytest.raises(CorruptState):
         locks.decode(value)
 
@@ -123,7 +125,7 @@ class LockWorld(World):
         self.seqs: dict[int, int] = {}
 
     def ask(self, session: int, op: e.Op) -> tuple[int, Result]:
-        """The seq that it was sent under, and its result; every invariant holds afterwards."""
+        """Apply an operation in a session and check all invariants. Return its seq and its result."""
         seq = self.seqs[session] = self.seqs.get(session, 0) + 1
         (result,) = self.apply(Item(session, seq, 0, op))
         require_sound(self.txn)
@@ -148,17 +150,17 @@ class LockWorld(World):
 def test_a_lock_is_refused_while_another_owner_has_it() -> None:
     world = LockWorld()
     second = world.open_session()
-    _, taken = world.lock(world.session, 1)
-    assert (taken.errno, taken.count) == (0, 0)
-    assert taken.inode is not None
-    assert taken.inode.ino == world.file
+    _, result = world.lock(world.session, 1)
+    assert (result.errno, result.count) == (0, 0)
+    assert result.inode is not None
+    assert result.inode.ino == world.file
     assert world.lock(world.session, 2)[1].errno == errno.EAGAIN
     assert world.lock(second, 1)[1].errno == errno.EAGAIN, "the same number of another session is another owner"
     assert world.lock(world.session, 1, F_RDLCK)[1].errno == 0
     assert world.lock(second, 1, F_RDLCK)[1].errno == 0
 
 
-def test_record_locks_and_flock_do_not_meet() -> None:
+def test_record_locks_and_flock_do_not_conflict() -> None:
     world = LockWorld()
     world.lock(world.session, 1)
     assert world.lock(world.session, 2, kind=LOCK_FLOCK)[1].errno == 0
@@ -174,7 +176,7 @@ def test_record_locks_and_flock_do_not_meet() -> None:
         e.SetLock(0, 1, LOCK_RECORD, F_WRLCK, 0, LAST + 1, 0),  # type: ignore[arg-type]
     ],
 )
-def test_what_is_no_lock_is_refused(op: e.SetLock) -> None:
+def test_invalid_lock_requests_fail_with_einval(op: e.SetLock) -> None:
     world = LockWorld()
     assert world.ask(world.session, e.SetLock(world.file, op.owner, op.kind, op.type, op.first, op.last, op.pid))[1].errno == (
         errno.EINVAL
@@ -188,12 +190,12 @@ def test_what_is_no_lock_is_refused(op: e.SetLock) -> None:
     ("owner", "pid", "number"),
     [(0, 0, 0), (2**64 - 1, 2**32 - 1, 0), (2**64, 0, errno.EINVAL), (0, 2**32, errno.EINVAL)],
 )
-def test_an_owner_has_64_bits_and_a_process_32(owner: int, pid: int, number: int) -> None:
+def test_lock_owners_are_limited_to_64_bits_and_pids_to_32(owner: int, pid: int, number: int) -> None:
     world = LockWorld()
     assert world.lock(world.session, owner, F_RDLCK, 0, 0, pid=pid)[1].errno == number
 
 
-def test_a_lock_returns_the_inode_and_a_downgrade_the_requests_that_it_lets_in() -> None:
+def test_set_lock_returns_the_inode_and_the_waiters_that_it_unblocks() -> None:
     world = LockWorld()
     inode = reads.getattr(world.txn, world.file)
     assert world.lock(world.session, 1)[1] == Result(inode=inode)
@@ -205,10 +207,12 @@ def test_a_lock_returns_the_inode_and_a_downgrade_the_requests_that_it_lets_in()
 def test_a_flock_covers_the_whole_file_whatever_range_it_names() -> None:
     world = LockWorld()
     world.lock(world.session, 1, F_WRLCK, 5, 6, kind=LOCK_FLOCK)
-    assert [(one.first, one.last) for one in lock_table.load(world.txn, world.file, LOCK_FLOCK).decoded().held] == [(0, LAST)]
+    assert [(lock.first, lock.last) for lock in lock_table.load(world.txn, world.file, LOCK_FLOCK).decoded().held] == [
+        (0, LAST)
+    ]
 
 
-def test_who_waits_is_granted_in_the_order_of_arrival() -> None:
+def test_lock_waiters_are_granted_in_arrival_order() -> None:
     world = LockWorld()
     second = world.open_session()
     world.lock(world.session, 1)
@@ -227,7 +231,7 @@ def test_who_waits_is_granted_in_the_order_of_arrival() -> None:
     assert world.lock(*holder, F_UNLCK)[1].granted == ()
 
 
-def test_a_grant_that_gives_something_up_grants_again() -> None:
+def test_a_granted_downgrade_unblocks_further_waiters() -> None:
     """Owner 2 holds a write lock on 0..4 and waits to read 0..9: its grant turns the write lock into a read lock."""
     world = LockWorld()
     world.lock(world.session, 2, F_WRLCK, 0, 4)
@@ -237,7 +241,7 @@ def test_a_grant_that_gives_something_up_grants_again() -> None:
     assert world.lock(world.session, 1, F_UNLCK)[1].granted == ((1, downgrade), (1, reader))
 
 
-def test_a_wait_that_is_given_up_leaves_nothing() -> None:
+def test_a_cancelled_lock_wait_leaves_no_state() -> None:
     world = LockWorld()
     world.lock(world.session, 1)
     seq, _ = world.lock(world.session, 2, wait=True)
@@ -247,7 +251,7 @@ def test_a_wait_that_is_given_up_leaves_nothing() -> None:
     assert world.ask(world.session, e.CancelLock(seq))[1].count == 1
 
 
-def test_giving_up_comes_too_late_after_the_grant() -> None:
+def test_cancelling_after_the_grant_keeps_the_lock() -> None:
     world = LockWorld()
     world.lock(world.session, 1)
     seq, _ = world.lock(world.session, 2, wait=True)
@@ -256,7 +260,7 @@ def test_giving_up_comes_too_late_after_the_grant() -> None:
     assert world.lock(world.session, 1)[1].errno == errno.EAGAIN, "the lock is held, and for its owner to give back"
 
 
-def test_a_session_cannot_give_up_anothers_wait() -> None:
+def test_a_session_cannot_cancel_the_lock_wait_of_another() -> None:
     world = LockWorld()
     second = world.open_session()
     world.lock(world.session, 1)
@@ -266,19 +270,19 @@ def test_a_session_cannot_give_up_anothers_wait() -> None:
 
 
 @pytest.mark.parametrize("expired", [False, True])
-def test_the_end_of_a_session_frees_its_locks_and_its_places(expired: bool) -> None:
+def test_closing_a_session_releases_its_locks_and_cancels_its_waits(expired: bool) -> None:
     world = LockWorld()
     second = world.open_session()
     third = world.open_session()
     world.lock(second, 1)
     world.lock(second, 1, ino=world.other, kind=LOCK_FLOCK)
-    gone, _ = world.lock(second, 2, wait=True)
+    cancelled_seq, _ = world.lock(second, 2, wait=True)
     first, _ = world.lock(world.session, 1, wait=True)
     flock, _ = world.lock(third, 1, ino=world.other, kind=LOCK_FLOCK, wait=True)
     result = world.serve(e.CloseSession(second, expired))
     assert set(result.granted) == {(world.session, first), (third, flock)}
     assert invariants.check(world.txn) == []
-    assert not reads.waits_for_lock(world.txn, second, gone)
+    assert not reads.waits_for_lock(world.txn, second, cancelled_seq)
 
 
 def test_a_write_of_an_expired_session_cannot_land_after_another_got_its_lock() -> None:
@@ -312,7 +316,7 @@ def test_a_resent_request_gets_its_first_answer_and_grants_no_lock_twice() -> No
     }
 
 
-def test_locks_go_with_a_file_that_is_reaped() -> None:
+def test_reaping_a_file_removes_its_locks() -> None:
     world = LockWorld()
     world.lock(world.session, 1)
     world.lock(world.session, 2, wait=True)
@@ -321,7 +325,7 @@ def test_locks_go_with_a_file_that_is_reaped() -> None:
     assert invariants.check(world.txn) == []
 
 
-def test_locks_go_with_a_volume_that_is_destroyed() -> None:
+def test_destroying_a_volume_removes_its_locks() -> None:
     world = LockWorld()
     second = world.open_session()
     world.lock(world.session, 1)
@@ -345,21 +349,21 @@ def test_the_locks_of_a_file_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     assert world.lock(world.session, 4, wait=True)[1].errno == errno.ENOLCK
 
 
-def test_who_is_in_the_way() -> None:
+def test_a_lock_query_returns_the_conflicting_lock() -> None:
     world = LockWorld()
     world.lock(world.session, 1, F_WRLCK, 10, 19, pid=1234)
     world.lock(world.session, 1, F_RDLCK, 30, 39, pid=1234)
-    ask = Lock(world.session, 2, F_RDLCK, 0, LAST, 0)
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask) == Lock(world.session, 1, F_WRLCK, 10, 19, 1234)
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask._replace(first=20)) is None
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask._replace(owner=1, type=F_WRLCK)) is None
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_FLOCK, ask) is None
+    query = Lock(world.session, 2, F_RDLCK, 0, LAST, 0)
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query) == Lock(world.session, 1, F_WRLCK, 10, 19, 1234)
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query._replace(first=20)) is None
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query._replace(owner=1, type=F_WRLCK)) is None
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_FLOCK, query) is None
 
 
 # --- deadlocks
 
 
-def test_two_that_would_wait_for_each_other() -> None:
+def test_two_owners_waiting_for_each_other_get_edeadlk() -> None:
     world = LockWorld()
     second = world.open_session()
     world.lock(world.session, 1, ino=world.file)
@@ -369,7 +373,7 @@ def test_two_that_would_wait_for_each_other() -> None:
     assert world.lock(second, 1, F_RDLCK, ino=world.file)[1].errno == errno.EAGAIN, "without waiting there is no deadlock"
 
 
-def test_a_ring_of_many_on_one_file() -> None:
+def test_a_wait_cycle_of_eight_owners_gets_edeadlk() -> None:
     world = LockWorld()
     for owner in range(8):
         world.lock(world.session, owner, F_WRLCK, owner, owner)
@@ -378,7 +382,7 @@ def test_a_ring_of_many_on_one_file() -> None:
     assert world.lock(world.session, 7, F_RDLCK, 0, 0, wait=True)[1].errno == errno.EDEADLK
 
 
-def test_two_readers_that_both_want_to_write() -> None:
+def test_two_readers_that_both_upgrade_get_edeadlk() -> None:
     world = LockWorld()
     for owner in (1, 2):
         world.lock(world.session, owner, F_RDLCK)
@@ -386,7 +390,7 @@ def test_two_readers_that_both_want_to_write() -> None:
     assert world.lock(world.session, 2, F_WRLCK, wait=True)[1].errno == errno.EDEADLK
 
 
-def test_a_chain_that_ends_is_no_deadlock() -> None:
+def test_a_wait_chain_without_a_cycle_is_not_a_deadlock() -> None:
     world = LockWorld()
     for owner in range(5):
         world.lock(world.session, owner, F_WRLCK, owner, owner)
@@ -395,7 +399,7 @@ def test_a_chain_that_ends_is_no_deadlock() -> None:
     assert world.lock(world.session, 9, F_WRLCK, 0, 0, wait=True)[1].count == 1
 
 
-def test_the_same_number_in_two_sessions_is_no_deadlock() -> None:
+def test_equal_owner_ids_in_different_sessions_cause_no_false_deadlock() -> None:
     world = LockWorld()
     second = world.open_session()
     third = world.open_session()
@@ -406,8 +410,8 @@ def test_the_same_number_in_two_sessions_is_no_deadlock() -> None:
 
 
 @pytest.mark.parametrize(("kind", "pid"), [(LOCK_FLOCK, 77), (LOCK_RECORD, 0)])
-def test_open_files_may_wait_for_each_other(kind: int, pid: int) -> None:
-    """Any process that has them open can give their locks up, so nobody can tell that it is a deadlock."""
+def test_flock_and_ofd_locks_have_no_deadlock_detection(kind: int, pid: int) -> None:
+    """Any process that shares the open file can release such a lock, so a cycle need not be a deadlock."""
     world = LockWorld()
     world.lock(world.session, 1, ino=world.file, kind=kind, pid=pid)
     world.lock(world.session, 2, ino=world.other, kind=kind, pid=pid)
@@ -415,7 +419,7 @@ def test_open_files_may_wait_for_each_other(kind: int, pid: int) -> None:
     assert world.lock(world.session, 2, ino=world.file, kind=kind, wait=True, pid=pid)[1].count == 1
 
 
-def test_a_circle_through_an_open_file_is_no_deadlock() -> None:
+def test_a_wait_cycle_through_an_ofd_lock_is_not_a_deadlock() -> None:
     world = LockWorld()
     world.lock(world.session, 1, ino=world.file)
     world.lock(world.session, 2, ino=world.other, pid=0)
@@ -426,26 +430,26 @@ def test_a_circle_through_an_open_file_is_no_deadlock() -> None:
 @pytest.mark.full
 @settings(max_examples=300)
 @given(st.dictionaries(st.integers(0, 5), st.lists(st.integers(0, 5), max_size=3), max_size=6), st.integers(0, 5))
-def test_circles_are_what_a_closure_says(graph: dict[int, list[int]], start: int) -> None:
+def test_deadlock_detection_matches_graph_reachability(graph: dict[int, list[int]], start: int) -> None:
     reached: set[int] = set()
-    ahead = list(graph.get(start, []))
-    while ahead:
-        node = ahead.pop()
+    stack = list(graph.get(start, []))
+    while stack:
+        node = stack.pop()
         if node not in reached:
             reached.add(node)
-            ahead += graph.get(node, [])
+            stack += graph.get(node, [])
 
     def blockers(node: int) -> list[Lock]:
         return [Lock(1, other, F_WRLCK, 0, 0, 1) for other in graph.get(node, [])]
 
-    found = locks.closes_a_circle(LockOwner(1, start), blockers(start), lambda owner: [blockers(owner.number)])
-    assert found == (start in reached)
+    is_deadlock = locks.would_deadlock(LockOwner(1, start), blockers(start), lambda owner: [blockers(owner.number)])
+    assert is_deadlock == (start in reached)
 
 
-# --- the state beside the naive table, with queues and sessions
+# --- the state compared with the naive model, with queues and sessions
 
 
-class LocksBesideTable(RuleBasedStateMachine):
+class LocksAgainstModel(RuleBasedStateMachine):
     """A naive model of holders and queues; after each call the core holds the same locks and the same waiters."""
 
     @initialize()
@@ -455,44 +459,46 @@ class LocksBesideTable(RuleBasedStateMachine):
         self.held: dict[LockOwner, dict[int, int]] = {}
         self.waiting: list[tuple[int, LockOwner, int, Sequence[int]]] = []
 
-    def blocked(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> bool:
+    def blocked(self, owner: LockOwner, type_: int, parts: Sequence[int]) -> bool:
         return type_ != F_UNLCK and any(
             F_WRLCK in (type_, types[part])
             for other, types in self.held.items()
             if other != owner
-            for part in wanted
+            for part in parts
             if part in types
         )
 
-    def put(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> None:
-        mine = self.held.setdefault(owner, {})
-        for part in wanted:
-            mine.pop(part, None)
+    def put(self, owner: LockOwner, type_: int, parts: Sequence[int]) -> None:
+        types = self.held.setdefault(owner, {})
+        for part in parts:
+            types.pop(part, None)
             if type_ != F_UNLCK:
-                mine[part] = type_
+                types[part] = type_
 
     def grant(self) -> tuple[tuple[int, int], ...]:
         granted = []
         while True:
-            free = [one for one in self.waiting if not self.blocked(*one[1:])]
-            if not free:
+            unblocked = [waiter for waiter in self.waiting if not self.blocked(*waiter[1:])]
+            if not unblocked:
                 return tuple(granted)
-            seq, owner, type_, wanted = free[0]
-            self.waiting.remove(free[0])
-            self.put(owner, type_, wanted)
+            seq, owner, type_, parts = unblocked[0]
+            self.waiting.remove(unblocked[0])
+            self.put(owner, type_, parts)
             granted.append((owner.session, seq))
 
-    @rule(who=st.integers(0, 1), number=st.integers(1, 3), type_=TYPES, one=POINTS, other=POINTS, wait=st.booleans())
-    def set_lock(self, who: int, number: int, type_: int, one: int, other: int, wait: bool) -> None:
-        owner = LockOwner(self.sessions[who], number)
-        low, high = sorted((one, other))
-        wanted = range(low, high + 1)
+    @rule(
+        session_index=st.integers(0, 1), number=st.integers(1, 3), type_=TYPES, point=POINTS, other=POINTS, wait=st.booleans()
+    )
+    def set_lock(self, session_index: int, number: int, type_: int, point: int, other: int, wait: bool) -> None:
+        owner = LockOwner(self.sessions[session_index], number)
+        low, high = sorted((point, other))
+        parts = range(low, high + 1)
         seq, result = self.world.lock(*owner, type_, PARTS[low][0], PARTS[high][1], wait=wait, pid=0)
-        if not self.blocked(owner, type_, wanted):
-            self.put(owner, type_, wanted)
+        if not self.blocked(owner, type_, parts):
+            self.put(owner, type_, parts)
             assert (result.errno, result.count, result.granted) == (0, 0, self.grant())
         elif wait:
-            self.waiting.append((seq, owner, type_, wanted))
+            self.waiting.append((seq, owner, type_, parts))
             assert (result.errno, result.count) == (0, 1)
         else:
             assert result.errno == errno.EAGAIN
@@ -505,26 +511,26 @@ class LocksBesideTable(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 1))
     def end_session(self, who: int) -> None:
-        gone = self.sessions[who]
-        self.held = {owner: types for owner, types in self.held.items() if owner.session != gone}
-        self.waiting = [one for one in self.waiting if one[1].session != gone]
-        assert self.world.serve(e.CloseSession(gone, True)).granted == self.grant()
+        closed_session = self.sessions[who]
+        self.held = {owner: types for owner, types in self.held.items() if owner.session != closed_session}
+        self.waiting = [waiter for waiter in self.waiting if waiter[1].session != closed_session]
+        assert self.world.serve(e.CloseSession(closed_session, True)).granted == self.grant()
         self.sessions[who] = self.world.open_session()
 
     @invariant()
     def same(self) -> None:
-        found = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD).decoded()
+        lock_set = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD).decoded()
         table: dict[LockOwner, dict[int, int]] = {}
-        for lock in found.held:
-            table.setdefault(lock.who, {}).update(parts_of(lock))
+        for lock in lock_set.held:
+            table.setdefault(lock.full_owner, {}).update(parts_of(lock))
         assert table == {owner: types for owner, types in self.held.items() if types}
-        assert [(one.seq, one.lock.who) for one in found.waiters] == [one[:2] for one in self.waiting]
+        assert [(waiter.seq, waiter.lock.full_owner) for waiter in lock_set.waiters] == [waiter[:2] for waiter in self.waiting]
         require_sound(self.world.txn)
 
 
 @pytest.mark.budget(full_s=15)
-def test_random_lock_operations_match_the_table(budget: Budget) -> None:
-    budget.run_machine(LocksBesideTable, steps=40)
+def test_random_lock_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(LocksAgainstModel, steps=40)
 
 
 REQUESTS = st.builds(
@@ -544,30 +550,32 @@ def test_the_first_request_that_is_not_blocked_is_always_granted_next(budget: Bu
         before = LockSet(waiters=tuple(locks.Waiter(seq, lock) for seq, lock in enumerate(waiting)))
         for lock in held:
             before = before if before.blockers(lock) else before.set(lock)
-        now, done = before, []
-        while found := next((one for one in now.waiters if not now.blockers(one.lock)), None):
-            done.append(found)
-            now = now.set(found.lock)._replace(waiters=tuple(waiter for waiter in now.waiters if waiter != found))
-        assert before.granted() == (now, done)
+        expected, granted = before, []
+        while next_waiter := next((waiter for waiter in expected.waiters if not expected.blockers(waiter.lock)), None):
+            granted.append(next_waiter)
+            expected = expected.set(next_waiter.lock)._replace(
+                waiters=tuple(waiter for waiter in expected.waiters if waiter != next_waiter)
+            )
+        assert before.granted() == (expected, granted)
 
     budget.run_property(check)
 
 
 @pytest.mark.parametrize("owners", [2, 4, 12])
-def test_stored_locks_change_like_decoded_ones(owners: int) -> None:
-    draw, expected = random.Random(owners), LockSet()
+def test_operations_on_encoded_locks_match_those_on_decoded_locks(owners: int) -> None:
+    rng, expected = random.Random(owners), LockSet()
     for seq in range(600):
         stored, before = locks.StoredLocks(locks.encode(expected) if expected.held else None), expected
-        first, last = sorted(draw.choices(range(12), k=2)) if draw.random() < 0.7 else (0, LAST)
-        type_ = draw.choice([F_RDLCK, F_WRLCK, F_UNLCK, F_UNLCK])
-        wanted = Lock(draw.randint(1, 2), draw.randrange(owners), type_, first, last, 0)
-        assert list(stored.blockers(wanted)) == expected.blockers(wanted)
-        if not expected.blockers(wanted):
-            expected, granted = expected.set(wanted).granted()
-            assert stored.grant(stored.set(wanted)) == granted
+        first, last = sorted(rng.choices(range(12), k=2)) if rng.random() < 0.7 else (0, LAST)
+        type_ = rng.choice([F_RDLCK, F_WRLCK, F_UNLCK, F_UNLCK])
+        request = Lock(rng.randint(1, 2), rng.randrange(owners), type_, first, last, 0)
+        assert list(stored.blockers(request)) == expected.blockers(request)
+        if not expected.blockers(request):
+            expected, granted = expected.set(request).granted()
+            assert stored.grant(stored.set(request)) == granted
         elif len(expected.waiters) < 2 * owners:
-            expected = expected._replace(waiters=(*expected.waiters, locks.Waiter(seq, wanted)))
-            stored.queue(seq, wanted)
+            expected = expected._replace(waiters=(*expected.waiters, locks.Waiter(seq, request)))
+            stored.queue(seq, request)
         assert (stored.decoded(), stored.downgrade_work()) == (expected, expected.downgrade_work())
         assert before.by_session() + stored.counts == expected.by_session()
         assert set(stored.dequeued) == set(before.waiters) - set(expected.waiters)

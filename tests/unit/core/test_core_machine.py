@@ -1,4 +1,4 @@
-"""The core beside a naive model: the same random calls, the same errno, the same tree, and every invariant after each."""
+"""The core against a naive model: random calls must give the same errno and the same tree, and preserve every invariant."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.core.dump_and_load import check_reload
 
 USERS = [User(0, 0), User(1000, 1000, (3000,)), User(1001, 1001), User(1002, 1000)]
 NAMES = st.one_of(st.sampled_from([b"a", b"b", b"c", b"d"]), st.sampled_from([b".", b"..", b"x" * 255, b"x" * 256]))
-FEW = st.integers(0, 10**6)
+CHOICE = st.integers(0, 10**6)
 USER = st.sampled_from(USERS)
 PERMS = st.sampled_from([0o777, 0o755, 0o700, 0o1777, 0o2777, 0o2755, 0o6755, 0o666, 0o000, 0o644])
 #: Positions around the border of the first two chunks.
@@ -35,7 +35,7 @@ POSITIONS = st.one_of(st.integers(0, 60), st.integers(CHUNK_BYTES - 30, CHUNK_BY
 
 
 #: Access control lists, of the users and groups above.
-LISTS = st.sampled_from(
+ACL_TEXTS = st.sampled_from(
     [
         "-",
         "u::rwx,g::r-x,o::r-x",
@@ -50,9 +50,12 @@ LISTS = st.sampled_from(
 
 
 def as_dict(text: str) -> dict[str, int]:
-    """A list as the model has it."""
+    """Convert an ACL from its text form to the model's dict."""
     parts = [part.split(":") for part in text.split(",") if part != "-"]
-    return {letter + who: sum({"r": 4, "w": 2, "x": 1}.get(right, 0) for right in rights) for letter, who, rights in parts}
+    return {
+        letter + qualifier: sum({"r": 4, "w": 2, "x": 1}.get(right, 0) for right in rights)
+        for letter, qualifier, rights in parts
+    }
 
 
 def cred(user: User) -> Cred:
@@ -70,17 +73,17 @@ class CoreBesideModel(RuleBasedStateMachine):
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     def directory(self, number: int) -> Node:
-        """Mostly a directory, also one that was removed; at times something else."""
-        found = [node for node in self.tree.nodes if node.is_dir]
+        """Pick a directory, possibly a removed one. One time in ten, pick a node of any type."""
+        candidates = [node for node in self.tree.nodes if node.is_dir]
         if number % 10 == 0:
-            found = self.tree.nodes
-        return found[number // 10 % len(found)]
+            candidates = self.tree.nodes
+        return candidates[number // 10 % len(candidates)]
 
     def node(self, number: int) -> Node:
         return self.tree.nodes[number % len(self.tree.nodes)]
 
     def both(self, op: e.Op, model: Callable[[int], Any]) -> tuple[Result, Any]:
-        """Apply to both; a refusal must be the same refusal."""
+        """Apply an operation to the core and the model, check that the errnos are equal, and return both results."""
         now = (self.world.index + 1) * 1_000_000_000
         try:
             expected, number = model(now), 0
@@ -93,36 +96,36 @@ class CoreBesideModel(RuleBasedStateMachine):
     def compare(self, node: Node) -> None:
         inode = reads.getattr(self.world.txn, node.ino)
         charge = charge_of(node, reads.read_slices(self.world.txn, node.ino, 0, 4).chunks) if node.bytes else 0
-        got = (inode.mode, inode.uid, inode.gid, inode.nlink, inode.size, inode.allocated)
-        assert got == (node.kind | node.perm, node.uid, node.gid, self.tree.nlink(node), node.size, charge), node
+        actual = (inode.mode, inode.uid, inode.gid, inode.nlink, inode.size, inode.allocated)
+        assert actual == (node.kind | node.perm, node.uid, node.gid, self.tree.nlink(node), node.size, charge), node
         assert (inode.atime_ns, inode.mtime_ns, inode.ctime_ns) == (node.atime, node.mtime, node.ctime), node
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
-    @rule(where=FEW, name=NAMES, perm=PERMS, user=USER)
+    @rule(where=CHOICE, name=NAMES, perm=PERMS, user=USER)
     def create(self, where: int, name: bytes, perm: int, user: User) -> None:
         parent = self.directory(where)
         op = e.Create(parent.ino, name, perm, 0, False, cred(user))
-        result, made = self.both(op, lambda now: self.tree.create(parent, name, perm, user, now))
-        if made:
-            node, existed = made
+        result, created = self.both(op, lambda now: self.tree.create(parent, name, perm, user, now))
+        if created:
+            node, existed = created
             assert result.existed == existed
             self.named(node, result)
 
-    @rule(where=FEW, name=NAMES, perm=PERMS, user=USER, kind=st.sampled_from([stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK]))
+    @rule(where=CHOICE, name=NAMES, perm=PERMS, user=USER, kind=st.sampled_from([stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK]))
     def mknod(self, where: int, name: bytes, perm: int, user: User, kind: int) -> None:
         parent = self.directory(where)
         op = e.MkNod(parent.ino, name, kind | perm, 0, 0, cred(user))
         self.named(*reversed(self.both(op, lambda now: self.tree.make(parent, name, kind, perm, user, now))))
 
-    @rule(where=FEW, name=NAMES, perm=PERMS, user=USER)
+    @rule(where=CHOICE, name=NAMES, perm=PERMS, user=USER)
     def mkdir(self, where: int, name: bytes, perm: int, user: User) -> None:
         parent = self.directory(where)
         op = e.MkDir(parent.ino, name, perm, 0, cred(user))
         model = lambda now: self.tree.make(parent, name, stat.S_IFDIR, perm & 0o1777, user, now)  # noqa: E731
         self.named(*reversed(self.both(op, model)))
 
-    @rule(where=FEW, name=NAMES, user=USER)
+    @rule(where=CHOICE, name=NAMES, user=USER)
     def symlink(self, where: int, name: bytes, user: User) -> None:
         parent = self.directory(where)
         op = e.SymLink(parent.ino, name, b"to", cred(user))
@@ -135,12 +138,12 @@ class CoreBesideModel(RuleBasedStateMachine):
             assert node.ino in (0, result.inode.ino)
             node.ino = result.inode.ino
 
-    @rule(which=FEW, where=FEW, name=NAMES, user=USER)
+    @rule(which=CHOICE, where=CHOICE, name=NAMES, user=USER)
     def link(self, which: int, where: int, name: bytes, user: User) -> None:
         node, parent = self.node(which), self.directory(where)
         self.both(e.Link(node.ino, parent.ino, name, cred(user)), lambda now: self.tree.link(node, parent, name, user, now))
 
-    @rule(where=FEW, name=NAMES, user=USER, directory=st.booleans())
+    @rule(where=CHOICE, name=NAMES, user=USER, directory=st.booleans())
     def remove(self, where: int, name: bytes, user: User, directory: bool) -> None:
         parent = self.directory(where)
         if directory:
@@ -148,7 +151,14 @@ class CoreBesideModel(RuleBasedStateMachine):
         else:
             self.both(e.Unlink(parent.ino, name, cred(user)), lambda now: self.tree.unlink(parent, name, user, now))
 
-    @rule(where=FEW, name=NAMES, where2=FEW, name2=NAMES, flags=st.sampled_from([0, 0, 0, 1, 2, 2, 3, 4, 4, 5, 6]), user=USER)
+    @rule(
+        where=CHOICE,
+        name=NAMES,
+        where2=CHOICE,
+        name2=NAMES,
+        flags=st.sampled_from([0, 0, 0, 1, 2, 2, 3, 4, 4, 5, 6]),
+        user=USER,
+    )
     def rename(self, where: int, name: bytes, where2: int, name2: bytes, flags: int, user: User) -> None:
         old, new = self.directory(where), self.directory(where2)
         op = e.Rename(old.ino, name, new.ino, name2, flags, cred(user))
@@ -156,25 +166,25 @@ class CoreBesideModel(RuleBasedStateMachine):
         if whiteout is not None:
             whiteout.ino = reads.lookup(self.world.txn, old.ino, name, e.ROOT).ino
 
-    @rule(which=FEW, perm=PERMS, user=USER)
+    @rule(which=CHOICE, perm=PERMS, user=USER)
     def chmod(self, which: int, perm: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.MODE, perm, 0, 0, 0, 0, 0, 0, cred(user))
         self.both(op, lambda now: self.tree.chmod(node, perm, user, now))
 
-    @rule(which=FEW, uid=st.sampled_from([0, 1000, 1001]), gid=st.sampled_from([0, 1000, 3000]), user=USER)
+    @rule(which=CHOICE, uid=st.sampled_from([0, 1000, 1001]), gid=st.sampled_from([0, 1000, 3000]), user=USER)
     def chown(self, which: int, uid: int, gid: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.UID | e.SetAttrValid.GID, 0, uid, gid, 0, 0, 0, 0, cred(user))
         self.both(op, lambda now: self.tree.chown(node, uid, gid, user, now))
 
-    @rule(which=FEW, size=POSITIONS, user=USER)
+    @rule(which=CHOICE, size=POSITIONS, user=USER)
     def truncate(self, which: int, size: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, cred(user))
         self.both(op, lambda now: self.tree.truncate(node, size, user, now))
 
-    @rule(which=FEW, at=POSITIONS, length=st.integers(1, 40), what=st.sampled_from(["objects", "inline", "hole"]))
+    @rule(which=CHOICE, at=POSITIONS, length=st.integers(1, 40), what=st.sampled_from(["objects", "inline", "hole"]))
     def write(self, which: int, at: int, length: int, what: str) -> None:
         node = self.node(which)
         chunk, pos = divmod(at, CHUNK_BYTES)
@@ -187,9 +197,9 @@ class CoreBesideModel(RuleBasedStateMachine):
         op = e.CommitSlices(node.ino, (new,), 0, False)
         self.both(op, lambda now: self.tree.write(node, at, length, slice_id, now))
 
-    @rule(which=FEW, believed=POSITIONS, length=st.integers(1, 40), inline=st.booleans())
+    @rule(which=CHOICE, believed=POSITIONS, length=st.integers(1, 40), inline=st.booleans())
     def append(self, which: int, believed: int, length: int, inline: bool) -> None:
-        """By a client that believes the file to end somewhere else."""
+        """Append as a client that believes that the file ends at `believed`."""
         node = self.node(which)
         chunk, pos = divmod(believed, CHUNK_BYTES)
         length = min(length, CHUNK_BYTES - pos)
@@ -199,7 +209,7 @@ class CoreBesideModel(RuleBasedStateMachine):
         op = e.CommitSlices(node.ino, (new,), 0, False, append=True)
         self.both(op, lambda now: self.tree.write(node, node.size, length, slice_id, now))
 
-    @rule(which=FEW, name=st.sampled_from([b"user.a", b"user.b"]), user=USER, remove=st.booleans())
+    @rule(which=CHOICE, name=st.sampled_from([b"user.a", b"user.b"]), user=USER, remove=st.booleans())
     def attribute(self, which: int, name: bytes, user: User, remove: bool) -> None:
         node = self.node(which)
         if remove:
@@ -209,29 +219,29 @@ class CoreBesideModel(RuleBasedStateMachine):
             op = e.SetXattr(node.ino, name, b"value", 0, cred(user))
             self.both(op, lambda now: self.tree.set_attribute(node, name, b"value", user, now))
 
-    @rule(which=FEW, text=LISTS, default=st.booleans(), user=USER)
+    @rule(which=CHOICE, text=ACL_TEXTS, default=st.booleans(), user=USER)
     def access_list(self, which: int, text: str, default: bool, user: User) -> None:
         node = self.node(which)
         name = (acl_text.DEFAULT if default else acl_text.ACCESS).encode()
         op = e.SetXattr(node.ino, name, acl_text.to_bytes(text), 0, cred(user))
         self.both(op, lambda now: self.tree.set_acl(node, as_dict(text), default, user, now))
 
-    @rule(which=FEW, mask=st.integers(0, 7), user=USER)
+    @rule(which=CHOICE, mask=st.integers(0, 7), user=USER)
     def access(self, which: int, mask: int, user: User) -> None:
         node = self.node(which)
         try:
             reads.access(self.world.txn, node.ino, mask, cred(user))
-            got = True
+            is_allowed = True
         except FsError:
-            got = False
-        assert got == node.may(user, mask), (node, mask, user)
+            is_allowed = False
+        assert is_allowed == node.may(user, mask), (node, mask, user)
 
     @precondition(lambda self: any(not self.tree.nlink(node) for node in self.tree.nodes))
     @rule(limit=st.integers(1, 2))
     def reap(self, limit: int) -> None:
-        gone = [node for node in self.tree.nodes if not self.tree.nlink(node)]
+        orphans = [node for node in self.tree.nodes if not self.tree.nlink(node)]
         for _ in range(3):
-            result = self.world.serve(e.Reap(tuple(node.ino for node in gone), limit))
+            result = self.world.serve(e.Reap(tuple(node.ino for node in orphans), limit))
             if not result.first:
                 break
         else:
@@ -251,22 +261,23 @@ class CoreBesideModel(RuleBasedStateMachine):
             self.compare(node)
             if node.is_dir:
                 page = reads.readdir(txn, node.ino, 0, 1000, attrs=True)
-                assert {one.name: one.dentry.ino for one in page.entries} == {name: one.ino for name, one in node.names.items()}
+                entries = {entry.name: entry.dentry.ino for entry in page.entries}
+                assert entries == {name: child.ino for name, child in node.names.items()}
                 assert page.eof
             elif node.kind == stat.S_IFREG:
                 chunks = reads.read_slices(txn, node.ino, 0, 4).chunks
                 assert bytes_of(chunks) == node.bytes
-            lists = [(acl_text.ACCESS.encode(), node.acl), (acl_text.DEFAULT.encode(), node.default)]
-            names = [*node.attributes, *(name for name, acl in lists if acl)]
+            acls = [(acl_text.ACCESS.encode(), node.acl), (acl_text.DEFAULT.encode(), node.default)]
+            names = [*node.attributes, *(name for name, acl in acls if acl)]
             assert reads.listxattr(txn, node.ino) == sorted(names)
-            for name, acl in lists:
+            for name, acl in acls:
                 if acl:
                     assert as_dict(acl_text.to_text(reads.getxattr(txn, node.ino, name))) == acl
-        pending = {one.slice for one in reads.pending_deletions(txn)}
+        pending = {deletion.slice for deletion in reads.pending_deletions(txn)}
         assert not pending & self.tree.slices()
 
     def teardown(self) -> None:
-        """The same log gives the same bytes, and a dump the same volume."""
+        """Check that replaying the log gives an identical state, and that the volume survives a dump and load."""
         if hasattr(self, "world"):
             assert replayed(self.world.log).data == self.world.txn.data
             with mock.patch.object(tree_dump, "BATCH_NODES", 3 if len(self.world.log) % 2 else 256):
@@ -275,18 +286,20 @@ class CoreBesideModel(RuleBasedStateMachine):
 
 def bytes_of(chunks: dict[int, list[Extent]]) -> dict[int, tuple[int, int]]:
     return {
-        index * CHUNK_BYTES + one.pos + at: (one.slice, one.off + at)
+        index * CHUNK_BYTES + extent.pos + at: (extent.slice, extent.off + at)
         for index, chunk in chunks.items()
-        for one in chunk
-        for at in range(one.length)
+        for extent in chunk
+        for at in range(extent.length)
     }
 
 
 def charge_of(node: Node, chunks: dict[int, list[Extent]]) -> int:
-    """I10: each chunk counts for the model's bytes in it, or for its state if that is more."""
+    """Return a file's expected charge (I10): for each chunk, its data bytes or the cost of its metadata, whichever
+    is larger.
+    """
     total = 0
     for index, covered in Counter(at // CHUNK_BYTES for at in node.bytes).items():
-        inline = sum({one.slice: one.size for one in chunks[index] if one.inline}.values())
+        inline = sum({extent.slice: extent.size for extent in chunks[index] if extent.inline}.values())
         total += max(covered, 64 * len(chunks[index]) + inline // 4 - (0 if index else 4096))
     return total
 
@@ -307,8 +320,8 @@ def test_a_refused_op_is_the_same_on_replay() -> None:
     """The smallest log with a refusal and a re-sent item, replayed."""
     world = World()
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"d", 0o755, 0, e.ROOT))
-    again = Item(world.session, 2, 0, e.MkDir(world.root, b"d", 0o755, 0, e.ROOT))
-    first = world.apply(item, again, item)
-    assert [one.errno for one in first] == [0, 17, 0]
-    assert first[0]._replace(again=True) == first[2]
+    conflicting = Item(world.session, 2, 0, e.MkDir(world.root, b"d", 0o755, 0, e.ROOT))
+    results = world.apply(item, conflicting, item)
+    assert [result.errno for result in results] == [0, 17, 0]
+    assert results[0]._replace(again=True) == results[2]
     assert replayed(world.log).data == world.txn.data

@@ -20,8 +20,8 @@ from tests.unit.core.mirrored_core import NUMBERS, Copy, Source, change
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=10)
-def test_the_state_is_the_sources_at_every_index(budget: Budget) -> None:
-    """Deliveries begin up to three records too early, as after a leader that proposed and died."""
+def test_a_mirror_equals_its_source_at_every_index(budget: Budget) -> None:
+    """A delivery repeats up to three earlier records, as happens when a leader dies after proposing them."""
 
     @settings(max_examples=20)
     @given(
@@ -31,8 +31,8 @@ def test_the_state_is_the_sources_at_every_index(budget: Budget) -> None:
     )
     def check(changes: Any, begin: float, deliveries: Any) -> None:
         source = Source()
-        for one in changes:
-            change(source, *one)
+        for arguments in changes:
+            change(source, *arguments)
         start = 1 + int(begin * (len(source.records) - 2))
         copy = Copy(source, source.records[start])
         position = start + 1
@@ -55,7 +55,7 @@ def test_the_state_is_the_sources_at_every_index(budget: Budget) -> None:
     budget.run_property(check)
 
 
-def test_a_missing_record_is_not_jumped_over() -> None:
+def test_a_mirror_refuses_a_record_after_a_gap() -> None:
     source = Source()
     for number in range(4):
         change(source, number, number, 0, 0)
@@ -65,7 +65,7 @@ def test_a_missing_record_is_not_jumped_over() -> None:
     assert copy.state() == before
 
 
-def test_a_difference_halts_the_mirror_and_says_where() -> None:
+def test_a_divergent_mirror_halts_and_reports_the_source_index() -> None:
     source = Source()
     for number in range(4):
         change(source, 0, number, 0, 0)
@@ -77,7 +77,7 @@ def test_a_difference_halts_the_mirror_and_says_where() -> None:
     assert copy.take(source.records[3])[0].errno == errno.EIO
 
 
-def test_a_promoted_mirror_is_a_sound_cluster_with_numbers_of_its_own() -> None:
+def test_a_promoted_mirror_is_sound_and_allocates_from_a_separate_id_range() -> None:
     source = Source()
     change(source, 0, 0, 0, 0)
     copy = Copy(source, source.records[1])
@@ -87,9 +87,9 @@ def test_a_promoted_mirror_is_a_sound_cluster_with_numbers_of_its_own() -> None:
     assert mirror.find(copy.store) is None
     assert copy.take(source.records[2])[0].errno == errno.EINVAL
     assert copy.take(e.EndMirror())[0].count == 0
-    made = copy.take(e.Create(2, b"own", 0o644, 0, False, ROOT))[0].inode  # type: ignore[arg-type]
-    assert made is not None
-    assert made.ino > forks.APART
+    inode = copy.take(e.Create(2, b"own", 0o644, 0, False, ROOT))[0].inode  # type: ignore[arg-type]
+    assert inode is not None
+    assert inode.ino > forks.APART
     assert list(invariants.check(copy.store)) == []
 
 
@@ -115,26 +115,27 @@ def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
     assert not mirror.holdings(source.store, at._replace(store=None)).covers
 
 
-def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_end() -> None:
+def test_a_mirror_store_changes_volume_settings_only_at_promotion() -> None:
     source = Source()
     for number in range(4):
         change(source, 0, number, 0, 0)
     copy = Copy(source, source.records[1])
     before = copy.state()
-    [told] = reads.volumes(copy.store)
+    [source_volume] = reads.volumes(copy.store)
     assert mirror.needs(copy.store) == (copy.at.index, copy.at.now_ns)
-    assert mirror.settings_for_mount(copy.store, told) == told.settings_json
+    assert mirror.settings_for_mount(copy.store, source_volume) == source_volume.settings_json
     copy.take(e.MirrorStore("file:///own", only=("another",)))
-    assert mirror.settings_for_mount(copy.store, told) == told.settings_json
+    assert mirror.settings_for_mount(copy.store, source_volume) == source_volume.settings_json
     assert copy.take(e.MirrorStore("file:///own", only=("vol", "another")))[0].count == 1
-    begun = copy.at.index
-    assert '"near_store":"file:///own","store":"file:///x"' in mirror.settings_for_mount(copy.store, told)
+    start_index = copy.at.index
+    assert '"near_store":"file:///own","store":"file:///x"' in mirror.settings_for_mount(copy.store, source_volume)
     copy.take(source.records[2], source.records[3])
-    assert mirror.needs(copy.store)[0] == copy.at.index > begun  # what was removed meanwhile is not copied at all
+    assert mirror.needs(copy.store)[0] == copy.at.index > start_index  # what was removed meanwhile is not copied at all
     assert copy.take(e.MirrorStore("file:///other", copy.at.index, 7))[0].errno == errno.ESTALE
-    assert copy.take(e.MirrorStore("file:///own", copy.at.index + 1, 7))[0].errno == errno.ESTALE  # not heard of yet
+    # The mirror has not reached this index yet.
+    assert copy.take(e.MirrorStore("file:///own", copy.at.index + 1, 7))[0].errno == errno.ESTALE
     assert copy.take(e.MirrorStore("file:///own", copy.at.index, 7))[0].count == 1
-    assert copy.take(e.MirrorStore("file:///own", copy.at.index - 1, 6))[0].count == 0  # it does not go back
+    assert copy.take(e.MirrorStore("file:///own", copy.at.index - 1, 6))[0].count == 0  # the position never goes back
     assert mirror.needs(copy.store) == (copy.at.index, 7)
     assert mirror.is_whole(copy.at)
     assert copy.at.store is not None
@@ -144,7 +145,7 @@ def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_
     whole = copy.state()
     copy.take(*source.records[4:5])
     assert not mirror.is_whole(copy.at)
-    other = Copy(source, source.records[4])  # another mirror, which will follow this one, makes the same of it
+    other = Copy(source, source.records[4])  # a second mirror, which will follow this one, must get the same result
     end = mirror.moving_in(copy.at, e.EndMirror())
     copy.take(end)
     other.take(end)
@@ -159,7 +160,7 @@ def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_
 @pytest.mark.parametrize(
     "value", [b"", b"\1", bytes(33), b"\1" + bytes(32) + b"{", b"\1" + bytes(32) + b"{}", codec.encode_counter(1)]
 )
-def test_an_unknown_key_is_no_mirror(value: bytes) -> None:
+def test_a_malformed_mirror_record_raises_corrupt_state(value: bytes) -> None:
     store = MemoryStore()
     store.put(keys.MIRROR, value)
     with pytest.raises(mirror.CorruptState):

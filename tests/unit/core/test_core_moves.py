@@ -1,4 +1,4 @@
-"""Moves of volumes between Raft groups, in a simulation that fails at every step (moving_groups.py)."""
+"""Moves of volumes between Raft groups, in a simulation that injects a fault at every step (moving_groups.py)."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ DAY_NS = 86_400 * SECOND
 
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Several batches for a small volume, and no decision that depends on the clock."""
-    for name, value in {"KEYS_MAX": 50, "_REMOVED_MAX": 50, "AGAIN_S": 0, "_SHORT_ROUND_S": 0, "PAUSE_S": 1000}.items():
+    """Make even a small volume need several batches, and keep decisions independent of the real clock."""
+    for name, value in {"KEYS_MAX": 50, "_REMOVED_MAX": 50, "RETRY_S": 0, "_SHORT_ROUND_S": 0, "PAUSE_S": 1000}.items():
         monkeypatch.setattr(departure, name, value)
     monkeypatch.setattr(receive_volume, "KEYS_MAX", 50)
 
@@ -67,18 +67,18 @@ def abort(cluster: Cluster) -> None:
 async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int, stride: int) -> None:
     owners = set()
     for at in itertools.count(2, stride):  # each step counts twice: before and after its effect
-        cluster, happened = Cluster(seed, steps=30 if stride == 1 else 12), list[e.Op]()
+        cluster, faulted_ops = Cluster(seed, steps=30 if stride == 1 else 12), list[e.Op]()
 
         def fault(count: int, is_after: bool, op: e.Op, at: int = at, cluster: Cluster = cluster) -> None:
             if 2 * count + is_after == at:
-                happened.append(op)  # noqa: B023
+                faulted_ops.append(op)  # noqa: B023
                 {"source crashes": crash, "target crashes": lose_answer, "abort": lambda op: abort(cluster)}[kind](op)
 
         cluster.fault = fault
         await cluster.move()
         cluster.check_at_rest()
         owners.add(cluster.owner.number)
-        if not happened:
+        if not faulted_ops:
             break
     assert at > 30
     assert owners == ({1, 2} if kind == "abort" else {2})
@@ -107,8 +107,8 @@ async def test_a_volume_moves_back_and_forth_through_many_faults(budget: Budget)
 
 
 @pytest.mark.full
-async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each step began at the first note, and passed over all deleted ones."""
+async def test_the_target_deletes_its_records_of_received_keys_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each step restarted the scan at the first record, and had to skip all deleted ones."""
     cluster, starts, scan = Cluster(3), list[bytes](), DictTxn.scan
 
     def recording(txn: DictTxn, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
@@ -123,7 +123,7 @@ async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.Monkey
     cluster.check_at_rest()
 
 
-async def test_a_target_that_loses_its_copy_after_the_commit_gets_another() -> None:
+async def test_the_volume_is_sent_again_if_the_target_loses_it_after_the_commit() -> None:
     cluster = Cluster(3)
     target, cluster.busy = cluster.groups[2], False
     before = copy.deepcopy(target.txn)
@@ -144,22 +144,25 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     once_at(cluster, Leave.PAUSE, lambda: images.append(copy.deepcopy(source.txn)), after=True)
     await cluster.move()
     cluster.load.step()
-    source.txn, kept, cluster.busy = images[0], target.keys_of(cluster.volume), False
-    cluster.check = lambda: None  # type: ignore[method-assign]  # until it hears from the catalog, it takes itself for the owner
+    keys_before = target.keys_of(cluster.volume)
+    source.txn = images[0]
+    cluster.busy = False
+    # The restored source considers itself the owner until it gets an update of the catalog.
+    cluster.check = lambda: None  # type: ignore[method-assign]
     await departure.Departure(cluster.source(source), cluster.volume).run()
     assert "later move" in cluster.move_in(source).why
-    assert target.keys_of(cluster.volume) == kept
+    assert target.keys_of(cluster.volume) == keys_before
     created_ns = reads.volume(source.txn, cluster.volume).created_ns
     source.serve(e.SetPlace("vol", 2, 1, catalog.How.REGISTER, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
 
-def test_a_copy_is_removed_only_if_the_owner_and_the_catalog_name_a_later_move_of_it() -> None:
+def test_an_outdated_copy_is_removed_only_if_owner_and_catalog_agree() -> None:
     cluster = Cluster(3, steps=0)
     group = cluster.groups[1]
     created_ns = reads.volume(group.txn, cluster.volume).created_ns
-    for listed, told_ns, expected in (
+    for place, reported_ns, expected in (
         (catalog.Place(0), created_ns, errno.EBUSY),
         (catalog.Place(2, 0, created_ns), created_ns, errno.EBUSY),
         (catalog.Place(3, 1, created_ns), created_ns, errno.EBUSY),
@@ -167,12 +170,12 @@ def test_a_copy_is_removed_only_if_the_owner_and_the_catalog_name_a_later_move_o
         (catalog.Place(2, 1, created_ns), created_ns + 1, errno.EBUSY),
         (catalog.Place(2, 1, created_ns), created_ns, 0),
     ):
-        group.serve(listed.op("vol", catalog.How.COPY))
-        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, created_ns=told_ns)).errno == expected, listed
+        group.serve(place.op("vol", catalog.How.COPY))
+        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, created_ns=reported_ns)).errno == expected, place
     assert not moves.may_delete(group.txn, cluster.volume)
 
 
-async def test_a_target_that_stays_silent_during_the_pause_ends_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_move_aborts_if_the_target_is_unreachable_during_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(departure, "PAUSE_S", 0.01)
     cluster = Cluster(4, steps=5)
 
@@ -187,7 +190,7 @@ async def test_a_target_that_stays_silent_during_the_pause_ends_the_move(monkeyp
     cluster.check_at_rest()
 
 
-async def test_a_name_that_the_target_has_ends_the_move() -> None:
+async def test_a_move_aborts_if_the_target_has_a_volume_of_the_same_name() -> None:
     cluster = Cluster(4, steps=5)
     cluster.groups[2].serve(e.SetPlace("vol", 2, 0, catalog.How.COPY))
     cluster.groups[2].serve(e.CreateVolume("vol", "{}", 0, 0, 0o755))
@@ -201,7 +204,7 @@ async def test_a_name_that_the_target_has_ends_the_move() -> None:
 
 @pytest.mark.parametrize("kind", ["volume", "acl"])
 @pytest.mark.parametrize("is_during", [False, True])
-async def test_a_number_that_a_restore_repeats_gives_no_volume_the_keys_of_another(kind: str, is_during: bool) -> None:
+async def test_ids_reused_after_a_restore_do_not_mix_up_volumes_in_a_move(kind: str, is_during: bool) -> None:
     def set_acl(world: World, user: int) -> None:
         value = acl_text.to_bytes(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
         assert not world.do(e.SetXattr(world.root, b"system.posix_acl_access", value, 0, ROOT)).errno
@@ -219,18 +222,20 @@ async def test_a_number_that_a_restore_repeats_gives_no_volume_the_keys_of_anoth
     # As if the image were older than the volume or its ACL. A restore raises the counters of inodes and slices only.
     restored.txn.delete(keys.move(cluster.volume))
     restored.txn.delete(keys.NEXT_ACL if kind == "acl" else keys.NEXT_VOLUME)
-    cluster.sent, cluster.check, kept = [], lambda: None, owner.keys_of(cluster.volume)  # type: ignore[method-assign]
+    keys_before = owner.keys_of(cluster.volume)
+    cluster.sent = []
+    cluster.check = lambda: None  # type: ignore[method-assign]
     if is_during:
         once_at(cluster, Leave.PAUSE, repeat)
     else:
         repeat()
     await cluster.move()
     assert cluster.owner is (restored if is_during else owner)
-    assert cluster.owner.keys_of(cluster.volume).keys() == kept.keys()
+    assert cluster.owner.keys_of(cluster.volume).keys() == keys_before.keys()
     assert not [*invariants.check(restored.txn), *invariants.check(owner.txn)]
 
 
-async def test_a_change_without_a_volume_ends_the_move() -> None:
+async def test_a_change_in_an_entry_without_a_volume_aborts_the_move() -> None:
     cluster = Cluster(4, steps=5)
     source, world = cluster.groups[1], cluster.load.world
     once_at(cluster, Leave.PAUSE, lambda: source.apply((Item(0, 0, 0, e.MkDir(world.root, b"new", 0o755, 0, ROOT)),), 0))
@@ -253,8 +258,8 @@ async def test_the_target_deletes_nothing_while_a_mirror_of_the_source_shows_the
     assert moves.may_delete(cluster.groups[2].txn, cluster.volume)
 
 
-async def arriving(cluster: Cluster) -> e.ReceiveVolume:
-    """Stop a move before its pause. Returns the next batch, without keys."""
+async def start_move(cluster: Cluster) -> e.ReceiveVolume:
+    """Start a move, and stop it just before the pause. Return the next batch, without keys."""
     source, cluster.busy = cluster.groups[1], False
     once_at(cluster, Leave.PAUSE, lambda: crash(e.RaiseFormat(0)))
     source.serve(e.LeaveVolume(cluster.volume, Leave.BEGIN, 2))
@@ -266,7 +271,7 @@ async def arriving(cluster: Cluster) -> e.ReceiveVolume:
 
 async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> None:
     cluster = Cluster(6)
-    batch, target, other = await arriving(cluster), cluster.groups[2], cluster.others[1].world
+    batch, target, other = await start_move(cluster), cluster.groups[2], cluster.others[1].world
     ino, number = other.inode_of(e.TmpFile(other.root, 0o644, 0, ROOT)).ino, next(cluster.others[1].slices)
     other.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 4, 0, 4, b"data"),), 0, False))
     own = {*cluster.groups[1].keys_of(cluster.volume), keys.clock_steps(cluster.volume)}
@@ -283,13 +288,13 @@ async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> Non
     assert target.txn.data.keys() == before.keys()
 
 
-async def test_a_volume_that_is_arriving_is_inert() -> None:
+async def test_an_arriving_volume_is_hidden_and_frozen() -> None:
     cluster = Cluster(6)
-    batch, target, world = await arriving(cluster), cluster.groups[2], cluster.load.world
+    batch, target, world = await start_move(cluster), cluster.groups[2], cluster.load.world
     before = target.keys_of(cluster.volume)
     assert keys.session(world.session) in before
-    assert [one.name for one in reads.volumes(target.txn)] == ["other2"]
-    assert world.session not in [one.session for one in reads.sessions(target.txn)]
+    assert [volume.name for volume in reads.volumes(target.txn)] == ["other2"]
+    assert world.session not in [record.session for record in reads.sessions(target.txn)]
     assert catalog.local_place(target.txn, "vol") is None
     assert moves.incomplete(target.txn) == [cluster.volume]
     assert target.serve(e.CreateVolume("vol", "{}", 0, 0, 0o755)).errno
@@ -300,11 +305,11 @@ async def test_a_volume_that_is_arriving_is_inert() -> None:
     assert target.keys_of(cluster.volume) == before
 
 
-async def test_a_volume_is_destroyed_beside_an_arriving_orphan_without_its_inode() -> None:
+async def test_a_half_received_orphan_does_not_block_destroying_another_volume() -> None:
     cluster = Cluster(6, steps=0)
     world, target = cluster.load.world, cluster.groups[2]
     ino = world.inode_of(e.TmpFile(world.root, 0o644, 0, ROOT)).ino
-    assert not target.serve(replace(await arriving(cluster), deleted=(keys.inode(ino),))).errno
+    assert not target.serve(replace(await start_move(cluster), deleted=(keys.inode(ino),))).errno
     assert target.txn.get(keys.orphan(ino)) is not None
     while (result := target.serve(e.DestroyVolume(cluster.others[1].world.volume, 100))).count:
         pass
@@ -312,7 +317,7 @@ async def test_a_volume_is_destroyed_beside_an_arriving_orphan_without_its_inode
 
 
 @pytest.mark.parametrize(
-    ("op", "why"),
+    ("op", "reason"),
     [
         (e.SkipNumbers(1 << 40, is_fork=True), "restored"),
         (e.EndMirror(), "promoted"),
@@ -320,12 +325,13 @@ async def test_a_volume_is_destroyed_beside_an_arriving_orphan_without_its_inode
         (e.SetGroup(2, (), "", True), "drained"),
     ],
 )
-async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_target_is_drained(op: e.Op, why: str) -> None:
-    """Invariant V1: a restored source completed an old move, although the volume had gone elsewhere."""
+async def test_a_move_aborts_if_the_source_may_be_outdated_or_the_target_is_drained(op: e.Op, reason: str) -> None:
+    """Regression (invariant V1): a restored source completed an old move, although the volume had moved elsewhere."""
     cluster = Cluster(6, steps=0)
-    batch = await arriving(cluster)
+    batch = await start_move(cluster)
     (source, target), cluster.check = cluster.groups.values(), lambda: None  # type: ignore[method-assign]
-    lost = replace(batch, step=Receive.BEGIN, attempt=batch.attempt + 5)  # of a leader that the source has forgotten
+    # Sent by an earlier leader, of which the source has no record.
+    lost = replace(batch, step=Receive.BEGIN, attempt=batch.attempt + 5)
     while target.serve(lost).count:
         pass
     source.now_ns += SECOND
@@ -333,12 +339,12 @@ async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_
         source.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
     assert not source.serve(op).errno
     await departure.Departure(cluster.source(source), cluster.volume).run()
-    assert why in cluster.move_in(source).why
+    assert reason in cluster.move_in(source).why
     assert cluster.move_in(target).phase is Phase.GONE
 
 
-async def test_a_volume_between_two_groups_of_a_promoted_mirror_gets_the_mirrors_store() -> None:
-    """It kept only the source's store, which may be lost."""
+async def test_a_volume_that_is_moving_during_a_promotion_gets_the_mirror_store() -> None:
+    """Regression: the volume kept only the source's store, which may be lost."""
     cluster = Cluster(6, steps=0)
     cluster.busy, cluster.check = False, lambda: None  # type: ignore[method-assign]
     cluster.groups[2].now_ns += SECOND  # so that the simulation does not expect equal keys
@@ -357,10 +363,13 @@ async def test_a_volume_between_two_groups_of_a_promoted_mirror_gets_the_mirrors
 
 
 @pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])
-async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ahead_ns: int) -> None:
+async def test_a_move_adjusts_expiry_times_to_the_steady_time_of_the_target(ahead_ns: int) -> None:
     cluster = Cluster(1, steps=0)
     source, target = cluster.groups.values()
-    source.now_ns, target.now_ns, cluster.busy, world = 100 * DAY_NS, 100 * DAY_NS + ahead_ns, False, cluster.load.world
+    source.now_ns = 100 * DAY_NS
+    target.now_ns = 100 * DAY_NS + ahead_ns
+    cluster.busy = False
+    world = cluster.load.world
     world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, Limits(0, 0, 0, 1, 3600)))
     for name in (b"removed", b"truncated", b"third"):
         ino = world.inode_of(e.Create(world.root, name, 0o644, 0, True, ROOT)).ino
@@ -370,13 +379,15 @@ async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ah
     await cluster.move()
     assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
     assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
-    assert [one.queued_ns for one in reads.pending_deletions(target.txn)] == [target.now_ns]
+    assert [deletion.queued_ns for deletion in reads.pending_deletions(target.txn)] == [target.now_ns]
     assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
 
 
 async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
     cluster = Cluster(2, steps=0)
-    cluster.busy, worlds, numbers = False, [cluster.load.world, cluster.others[1].world], set()
+    cluster.busy = False
+    worlds = [cluster.load.world, cluster.others[1].world]
+    numbers = set()
     for world in worlds:
         world.group.index = 100
         file = world.inode_of(e.Create(world.root, b"file", 0o644, 0, True, ROOT)).ino
@@ -385,17 +396,19 @@ async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
     [number] = numbers
     await cluster.move()
     target, (moved, other) = cluster.owner, worlds
-    kept = target.keys_of(other.volume)
+    keys_before = target.keys_of(other.volume)
     assert not moved.serve(e.DeleteSnapshot(moved.volume, number, ROOT)).errno
     while sweep.has_work(target.txn, moved.volume, target.now_ns):
         moved.serve(e.Sweep(moved.volume, 100, (), 0))
-    assert target.keys_of(other.volume) == kept
+    assert target.keys_of(other.volume) == keys_before
     assert invariants.check(target.txn) == []
 
 
 async def test_versions_and_numbers_still_grow_after_a_move() -> None:
     cluster = Cluster(2, steps=3)
-    cluster.groups[1].index, cluster.busy, world = 1_000_000, False, cluster.load.world
+    cluster.groups[1].index = 1_000_000
+    cluster.busy = False
+    world = cluster.load.world
     for name in (b"one", b"two", b"three"):
         old, allocated = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.AllocateIds(e.SLICE_IDS, 1))
         await cluster.move()
@@ -408,18 +421,18 @@ async def test_versions_and_numbers_still_grow_after_a_move() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["vol", "other2"])
 async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str) -> None:
-    """It skips the entries of other volumes, and gets the counters from its source."""
+    """Such a mirror skips the entries of other volumes, and gets the counters from its source."""
     cluster = Cluster(7, steps=10)
     cluster.groups[1].index, target = 1_000_000, cluster.groups[2]
     await cluster.move()
     volume = reads.volume_by_name(target.txn, name).id
     whole, part = Group(2), Group(2)
-    whole.txn, part.txn, begun = copy.deepcopy(target.txn), copy.deepcopy(target.txn), len(target.entries)
+    whole.txn, part.txn, first_entry = copy.deepcopy(target.txn), copy.deepcopy(target.txn), len(target.entries)
     list(volumes.keep_only(part.txn, [volume]))
     for _ in range(2):
         cluster.groups[1].index += 1_000_000
         await cluster.move()
-    for entry in target.entries[begun:]:
+    for entry in target.entries[first_entry:]:
         if entry.volume in (volumes.CLUSTER, volume):
             volumes.set_counters(part.txn, volumes.counters(whole.txn))
             assert machine.apply(part.txn, entry) == machine.apply(whole.txn, entry)
@@ -428,7 +441,7 @@ async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str
     assert part.keys_of(volume) == target.keys_of(volume)
 
 
-async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> None:
+async def test_a_damaged_move_record_freezes_the_volume_until_it_is_repaired() -> None:
     cluster = Cluster(2, steps=0)
     await cluster.move()
     target, world, key = cluster.owner, cluster.load.world, keys.move(cluster.volume)
@@ -439,18 +452,21 @@ async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> Non
     assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno
 
 
-def test_a_record_with_a_key_that_is_too_long_is_damaged() -> None:
+def test_a_move_record_with_an_overlong_key_is_corrupt() -> None:
     longest = moves.Move(dropped="00" * moves.KEY_BYTES_MAX)
     assert moves.decode(moves.encode(longest)) == longest
     with pytest.raises(CorruptState, match="too long"):
         moves.decode(moves.encode(replace(longest, dropped=longest.dropped + "00")))
 
 
-async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() -> None:
-    """The volume was destroyed at the target before the source saw its place there."""
+async def test_a_move_completes_even_if_the_name_is_reserved_at_the_source_again() -> None:
+    """The volume is destroyed at the target before the source sees the catalog entry that points there."""
     cluster = Cluster(3, steps=0)
-    source, cluster.busy, polls = cluster.groups[1], False, itertools.count(cluster.groups[1].now_ns - 2)
-    real, cluster.check = cluster.source(source), lambda: None  # type: ignore[method-assign]
+    source = cluster.groups[1]
+    cluster.busy = False
+    polls = itertools.count(source.now_ns - 2)
+    real = cluster.source(source)
+    cluster.check = lambda: None  # type: ignore[method-assign]
 
     def reserve(count: int, is_after: bool, op: e.Op) -> None:
         if is_step(op, Receive.RELEASE):
@@ -462,7 +478,7 @@ async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() 
     assert source.txn.get(keys.volume_name("vol")) is None
 
 
-async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None:
+async def test_a_move_does_not_overflow_the_largest_timestamp() -> None:
     cluster = Cluster(2, steps=0)
     source, target = cluster.groups.values()
     key, last = (
@@ -483,7 +499,7 @@ async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None
         (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
     ],
 )
-def test_a_request_of_another_group_that_meets_damage_is_refused(damaged: bytes, op: e.Op) -> None:
+def test_a_request_from_another_group_that_hits_corrupt_state_fails_with_eio(damaged: bytes, op: e.Op) -> None:
     """Its entry has no volume that could go into quarantine, so an exception would stop every node."""
     group = Group(1)
     group.txn.put(damaged, b"?")

@@ -1,4 +1,4 @@
-"""Listings in name order equal a sorted list of random names: live, in snapshots, and from any bytes on."""
+"""Listings in name order match a sorted list of random names, in the live tree and in snapshots, from any start key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keelfs.core.snapshots.namespace import WithSnapshots, list_of
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
-#: Bytes on both sides of the slash, and one that is not UTF-8.
+#: Bytes that sort before and after the slash, and one that is not UTF-8.
 LETTERS = b"\x01-.0a\xff"
 
 
@@ -24,16 +24,16 @@ def new_world(**settings: int) -> World:
 
 
 def pages(world: World, ino: int, start: bytes = b"", limit: int = 1000) -> list[tuple[list[bytes], bytes]]:
-    """The places of each page, and the start of the next."""
-    txn, found, eof = WithSnapshots(world.txn), [], False
+    """Return, for each page, its sort keys (names, with a slash after directories) and the start key of the next page."""
+    txn, all_pages, eof = WithSnapshots(world.txn), [], False
     while not eof:
         page, following = name_order.page(txn, *reads.listable(txn, ino, ROOT), start, limit, True)
         assert len(page.entries) <= limit
         assert page.eof or following > start
-        assert all(one.inode == reads.lookup(txn, ino, one.name) for one in page.entries)
-        found.append(([one.name + b"/" * one.inode.is_dir for one in page.entries], following))
+        assert all(entry.inode == reads.lookup(txn, ino, entry.name) for entry in page.entries)
+        all_pages.append(([entry.name + b"/" * entry.inode.is_dir for entry in page.entries], following))
         start, eof = following, page.eof
-    return found
+    return all_pages
 
 
 def listed(world: World, ino: int, start: bytes = b"", limit: int = 1000) -> list[bytes]:
@@ -48,16 +48,16 @@ def snapshot(world: World, name: bytes) -> int:
 def check_random_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(name_order, "PASSED_MAX", 2 + seed % 3)
     monkeypatch.setattr(view, "_SKIPPED_MAX", seed % 4)
-    chance, world, live = random.Random(seed), new_world(), dict[bytes, bytes]()
+    rng, world, live = random.Random(seed), new_world(), dict[bytes, bytes]()
     models = {list_of(world.root): list[bytes]()}
     for name in (b"s", b"s-", b"s0", b"s-1"):
         models[snapshot(world, name)] = sorted(live.values())
         models[list_of(world.root)] = sorted([*models[list_of(world.root)], name + b"/"])
         for _ in range(60):
-            name = b"a" * chance.choice([1, 1, 1, 253]) + bytes(chance.choices(LETTERS, k=chance.randrange(3)))
+            name = b"a" * rng.choice([1, 1, 1, 253]) + bytes(rng.choices(LETTERS, k=rng.randrange(3)))
             if name in live:
                 op = (e.Unlink if live.pop(name) == name else e.RmDir)(world.root, name, ROOT)
-            elif chance.random() < 0.5:
+            elif rng.random() < 0.5:
                 live[name], op = name + b"/", e.MkDir(world.root, name, 0o755, 0, ROOT)
             else:
                 live[name], op = name, e.MkNod(world.root, name, 0o100644, 0, 0, ROOT)
@@ -66,20 +66,20 @@ def check_random_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for ino, places in models.items():
         assert listed(world, ino, limit=1) == places
         for _ in range(25):
-            start = chance.choice([*places, *live, b"", b".snapshots"]) + bytes(chance.choices(LETTERS + b"/\0", k=2))
-            start = (start + b"\xff" * 600)[: chance.choice([len(start) - 2, len(start) - 1, len(start), 600])]
-            limit = chance.choice([3, 1000])
-            assert listed(world, ino, start, limit) == [one for one in places if one >= start], (start, limit)
+            start = rng.choice([*places, *live, b"", b".snapshots"]) + bytes(rng.choices(LETTERS + b"/\0", k=2))
+            start = (start + b"\xff" * 600)[: rng.choice([len(start) - 2, len(start) - 1, len(start), 600])]
+            limit = rng.choice([3, 1000])
+            assert listed(world, ino, start, limit) == [place for place in places if place >= start], (start, limit)
 
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_pages_equal_a_sorted_list(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_order_pages_match_a_sorted_list(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in budget.seeds():
         check_random_pages(seed, monkeypatch)
 
 
-def test_the_trash_and_the_snapshots_are_left_out_and_can_be_listed_themselves() -> None:
+def test_trash_and_snapshots_are_hidden_from_name_order_listings_but_listable() -> None:
     world = new_world(trash_days=1)
     for name in (b"b", b"a", b"kept"):
         world.do(e.MkNod(world.root, name, 0o100644, 0, 0, ROOT))
@@ -89,13 +89,13 @@ def test_the_trash_and_the_snapshots_are_left_out_and_can_be_listed_themselves()
         for start in (b"", b".snapshots", b".snapshots/", b".trash", b".trash-"):
             assert listed(world, ino, start) == [b"kept"]
     path = ".trash/"
-    while len(found := listed(world, world.resolve(path), limit=1)) == 1:
-        path += found[0].decode()
-    assert found == sorted(one.name for one in reads.readdir(world.txn, world.resolve(path), 0, 9).entries) != []
+    while len(names := listed(world, world.resolve(path), limit=1)) == 1:
+        path += names[0].decode()
+    assert names == sorted(entry.name for entry in reads.readdir(world.txn, world.resolve(path), 0, 9).entries) != []
 
 
 @pytest.mark.parametrize("others", ["younger", "of an older snapshot"])
-def test_a_page_of_a_snapshot_passes_over_few_names_and_shows_none_of_them(
+def test_a_snapshot_page_skips_a_bounded_number_of_hidden_names_and_leaks_none(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(name_order, "PASSED_MAX", 2)
@@ -110,7 +110,7 @@ def test_a_page_of_a_snapshot_passes_over_few_names_and_shows_none_of_them(
             world.do(e.Unlink(world.root, name, ROOT))
         ino = snapshot(world, b"newer")
         world.do(e.MkNod(world.root, b"zz", 0o100644, 0, 0, ROOT))
-    found = pages(world, ino)
-    assert len(found) >= 4
-    assert [place for places, _ in found for place in places] == [b"z"]
-    assert not any(b"-" in following for _, following in found)
+    all_pages = pages(world, ino)
+    assert len(all_pages) >= 4
+    assert [place for places, _ in all_pages for place in places] == [b"z"]
+    assert not any(b"-" in following for _, following in all_pages)

@@ -41,7 +41,7 @@ def test_only_devices_keep_a_device_number() -> None:
     assert [script.inode(path).rdev for path in ("/c", "/b", "/p")] == [259, 260, 0]
 
 
-def test_the_target_of_a_symbolic_link_has_no_nul() -> None:
+def test_a_symlink_target_with_a_nul_byte_is_refused() -> None:
     assert Script().run(r"symlink a\0b /s") == "EINVAL"
 
 
@@ -50,21 +50,21 @@ def test_the_service_cannot_link_rename_or_copy_between_volumes() -> None:
     world, file = script.world, script.ino("/f")
     other = world.serve(e.CreateVolume("other", "{}", 0, 0, 0o777)).inode
     assert other is not None
-    far = world.serve(e.Create(other.ino, b"far", 0o644, 0, True, ROOT)).inode
-    assert far is not None
+    other_file = world.serve(e.Create(other.ino, b"far", 0o644, 0, True, ROOT)).inode
+    assert other_file is not None
     assert world.serve(e.Link(file, other.ino, b"f", ROOT)).errno == errno.EXDEV
     assert world.serve(e.Rename(world.root, b"f", other.ino, b"f", 0, ROOT)).errno == errno.EXDEV
-    assert world.serve(e.CopyRange(file, 0, far.ino, 0, 1)).errno == errno.EXDEV
+    assert world.serve(e.CopyRange(file, 0, other_file.ino, 0, 1)).errno == errno.EXDEV
 
 
-def test_a_file_in_the_trash_gets_no_further_name() -> None:
+def test_a_file_in_the_trash_cannot_be_hard_linked() -> None:
     script = after("create /f 0644; mkdir /d 0755; create /d/f 0644", TRASH)
     assert script.run(f"link {trashed(script, '/f')} /g") == "ENOENT"
     assert script.run(f"link {trashed(script, '/d')}/f /g") == "ENOENT"
 
 
 @pytest.mark.parametrize("name", [".", ".."])
-def test_dots_cannot_be_renamed(name: str) -> None:
+def test_dot_and_dotdot_cannot_be_renamed(name: str) -> None:
     script = after("mkdir /d 0755")
     assert script.run(f"rename /d/{name} /d/x*256") == "EBUSY"
     assert script.run(f"rename /d/{name} /. noreplace") == "EBUSY"
@@ -94,7 +94,7 @@ def test_a_rename_onto_the_same_file_returns_each_directory_once() -> None:
         ("/full/f /full/d exchange", False),
     ],
 )
-def test_a_directory_with_the_most_links_gains_no_subdirectory(
+def test_rename_cannot_add_a_subdirectory_beyond_the_link_limit(
     move: str, refused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = after(
@@ -119,7 +119,7 @@ def test_an_access_acl_lets_a_user_rename_and_remove() -> None:
     )
 
 
-def test_a_rename_is_charged_for_what_arrives_less_what_leaves() -> None:
+def test_a_rename_is_charged_only_for_the_net_change_in_usage() -> None:
     script = after("mkdir /q 0755; create /q/f 0644; create /f 0644; create /big 0644")
     for path, size in (("/q/f", 8192), ("/f", 8192), ("/big", 12288)):
         script.world.inode_of(e.Fallocate(script.ino(path), 0, 0, size))
@@ -150,7 +150,7 @@ def test_a_directory_that_moves_down_leaves_room_for_leased_levels(monkeypatch: 
     assert script.run("rename /a/leaf /a/x/leaf") == "ENAMETOOLONG"
 
 
-def test_a_tree_that_leaves_the_trash_must_fit_the_depth(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restoring_a_tree_from_the_trash_respects_the_depth_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     script = after("mkdir /a 0755; mkdir /tree 0755; mkdir /tree/d 0755", TRASH)
     path = trashed(script, "/tree")
     monkeypatch.setattr(rename, "DEPTH_MAX", 2)
@@ -181,19 +181,19 @@ def test_every_removal_reports_its_entry_in_the_trash() -> None:
         assert (place, label.rpartition(b"-")[2]) == (script.inode(PLACE), name)
 
 
-def test_a_restored_file_can_replace_one_that_then_takes_its_place_in_the_trash() -> None:
+def test_restoring_over_a_file_moves_that_file_to_the_trash() -> None:
     script = after("create /f 0644; create /g 0644", TRASH)
     path, replaced = trashed(script, "/f"), script.ino("/g")
     assert "!!" not in script.run(f"rename {path} /g")
-    assert [one.dentry.ino for one in reads.readdir(script.world.txn, script.ino(PLACE), 0, 9).entries] == [replaced]
+    assert [entry.dentry.ino for entry in reads.readdir(script.world.txn, script.ino(PLACE), 0, 9).entries] == [replaced]
 
 
-def test_remove_tree_takes_only_one_name_of_a_file_with_two() -> None:
+def test_remove_tree_on_a_hard_linked_file_removes_only_that_name() -> None:
     script = after("create /f 0644; link /f /g; rmr /f", TRASH)
     assert (script.inode("/g").nlink, script.run("trash")) == (1, "empty")
 
 
-def test_root_may_remove_the_tree_of_another_user_for_good() -> None:
+def test_root_may_permanently_remove_the_tree_of_another_user() -> None:
     script = after("as 7:7; mkdir /d 0755; as 1:1")
     assert script.run("rmr /d for-good") == "EPERM"
     script.run("as root")
@@ -206,7 +206,7 @@ def split(script: Script, path: str) -> e.Result:
     return result
 
 
-def test_a_part_of_a_tree_in_the_trash_becomes_an_entry_of_its_own() -> None:
+def test_splitting_a_trashed_tree_creates_a_separate_trash_entry() -> None:
     script = after("mkdir /d 0755; mkdir /d/sub 0755; create /d/f 0644", TRASH)
     path = trashed(script, "/d")
     for name in ("sub", "f"):
@@ -218,15 +218,15 @@ def test_a_part_of_a_tree_in_the_trash_becomes_an_entry_of_its_own() -> None:
     assert script.run(f"ls {path}") == "eof"
 
 
-def test_only_a_part_of_a_tree_in_the_trash_with_one_name_is_split_off() -> None:
+def test_split_refuses_live_files_whole_trash_entries_and_hard_links() -> None:
     script = after("mkdir /d 0755; create /d/f 0644; link /d/f /g; create /live 0644")
     assert split(script, "/live").errno == errno.ENOENT
     script.run("keep 1")
     path = trashed(script, "/d")
-    assert [split(script, one).errno for one in ("/live", path, f"{path}/f")] == [errno.ENOENT] * 3
+    assert [split(script, candidate).errno for candidate in ("/live", path, f"{path}/f")] == [errno.ENOENT] * 3
 
 
-def test_a_part_beyond_the_budget_of_its_owner_is_deleted_unless_it_is_a_directory() -> None:
+def test_an_over_budget_split_deletes_a_file_but_refuses_a_directory() -> None:
     script = after("umask 0; mkdir /d 0777; as 7:7; mkdir /d/sub 0755; create /d/sub/f 0644; create /d/f 0644", TRASH)
     files: list[Ino] = [script.ino("/d/f"), script.ino("/d/sub/f")]
     for ino in files:

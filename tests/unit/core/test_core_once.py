@@ -1,4 +1,4 @@
-"""Exactly once, and always the same: re-sent items, acknowledgements, replays, and what a batch must not change."""
+"""Operations apply exactly once and deterministically: resent items, acknowledgments, replays and batching."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.kit.core.core_world import DictTxn, StrictTxn, World
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 
 
-def but_for_time(txn: DictTxn) -> dict[bytes, bytes]:
-    """The state without the last entry's time, which every entry leaves."""
+def state_without_time(txn: DictTxn) -> dict[bytes, bytes]:
+    """Return the state without the time of the last entry, which every entry updates."""
     return {key: value for key, value in txn.data.items() if key != keys.TIME}
 
 
@@ -59,17 +59,20 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
     @settings(max_examples=20)
     def check(wanted: list[e.Op], data: st.DataObject) -> None:
         once = World(txn=DictTxn())
-        again = World(txn=DictTxn())
+        with_resends = World(txn=DictTxn())
         first = {}
         for seq, op in enumerate(wanted, start=1):
             first[seq] = once.apply(Item(once.session, seq, 0, op))[0]
         stored = {seq: e.Result(result.errno) if result.errno else result for seq, result in first.items()}
         for seq, op in enumerate(wanted, start=1):
             resent = data.draw(st.lists(st.integers(1, seq), max_size=3))
-            items = [Item(again.session, seq, 0, op), *[Item(again.session, old, 0, wanted[old - 1]) for old in resent]]
-            results = again.apply(*items)
+            items = [
+                Item(with_resends.session, seq, 0, op),
+                *[Item(with_resends.session, old, 0, wanted[old - 1]) for old in resent],
+            ]
+            results = with_resends.apply(*items)
             assert results == [first[seq], *[stored[old]._replace(again=True, former_parent=0) for old in resent]]
-        assert once.txn.data == again.txn.data
+        assert once.txn.data == with_resends.txn.data
         assert invariants.check(once.txn) == []
 
     budget.run_property(check)
@@ -77,7 +80,7 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_how_items_are_cut_into_entries_does_not_matter_to_replay(budget: Budget) -> None:
+def test_an_entry_with_many_items_replays_to_the_same_state(budget: Budget) -> None:
     @given(st.lists(ops(), min_size=1, max_size=30))
     @settings(max_examples=20)
     def check(wanted: list[e.Op]) -> None:
@@ -93,7 +96,7 @@ def test_how_items_are_cut_into_entries_does_not_matter_to_replay(budget: Budget
     budget.run_property(check)
 
 
-def test_acknowledged_results_are_forgotten_and_may_not_be_asked_for() -> None:
+def test_acknowledged_results_are_deleted_and_their_seqs_are_refused() -> None:
     world = World()
     for number in range(10):
         assert world.send(e.MkDir(world.root, b"%d" % number, 0o755, 0, ROOT)).errno == 0
@@ -101,31 +104,31 @@ def test_acknowledged_results_are_forgotten_and_may_not_be_asked_for() -> None:
     assert machine.find_result(world.txn, world.session, 4) is not None
     assert world.send(e.MkDir(world.root, b"x", 0o755, 0, ROOT), acked=7).errno == 0
     assert [seq for seq in range(1, 12) if machine.find_result(world.txn, world.session, seq)] == [8, 9, 10, 11]
-    before = but_for_time(world.txn)
+    before = state_without_time(world.txn)
     refused = world.apply(Item(world.session, 7, 0, e.MkDir(world.root, b"6", 0o755, 0, ROOT)))[0]
     assert refused.errno == errno.EINVAL
-    assert but_for_time(world.txn) == before
+    assert state_without_time(world.txn) == before
 
 
-def test_an_acknowledgement_far_ahead_forgets_all() -> None:
+def test_an_acknowledgement_far_ahead_deletes_all_earlier_results() -> None:
     world = World()
     world.send(e.MkDir(world.root, b"a", 0o755, 0, ROOT))
     world.apply(Item(world.session, 2**64 - 1, 2**64 - 2, e.MkDir(world.root, b"b", 0o755, 0, ROOT)))
     assert reads.results_kept(world.txn, world.session) == 1
-    one = reads.session(world.txn, world.session)
-    assert one is not None
-    assert one.acked_seq == 2**64 - 2
+    record = reads.session(world.txn, world.session)
+    assert record is not None
+    assert record.acked_seq == 2**64 - 2
 
 
-def test_an_unknown_session_leaves_nothing() -> None:
+def test_an_item_of_an_unknown_session_fails_without_changing_the_state() -> None:
     world = World()
-    before = but_for_time(world.txn)
+    before = state_without_time(world.txn)
     result = world.apply(Item(99, 1, 5, e.MkDir(world.root, b"a", 0o755, 0, ROOT)))[0]
     assert result.errno == errno.ESTALE
-    assert but_for_time(world.txn) == before
+    assert state_without_time(world.txn) == before
 
 
-def test_closing_a_session_takes_its_results_and_allocations() -> None:
+def test_closing_a_session_deletes_its_results_and_allocations() -> None:
     world = World()
     world.send(e.AllocateIds(e.INODE_IDS, 5))
     assert world.serve(e.CloseSession(world.session, True)).count == 1
@@ -137,13 +140,13 @@ def test_an_allocation_used_out_of_order_stays_bounded() -> None:
     world = World()
     first = world.do(e.AllocateIds(e.INODE_IDS, 1000)).first
     for number in range(1, 400, 2):
-        made = world.do(e.Create(world.root, b"%d" % number, 0o644, 0, True, ROOT, first + number))
-        assert made.errno == 0
+        result = world.do(e.Create(world.root, b"%d" % number, 0o644, 0, True, ROOT, first + number))
+        assert result.errno == 0
     assert len(world.txn.data[keys.inode_allocation(world.session)]) <= 1 + 16 * 64
     assert invariants.check(world.txn) == []
 
 
-def test_the_list_of_attributes_has_a_limit() -> None:
+def test_the_xattr_name_list_is_limited_to_64_kib() -> None:
     world = World()
     for number in range(256):
         assert world.do(e.SetXattr(world.root, b"user.%0250d" % number, b"", 0, ROOT)).errno == 0
@@ -161,32 +164,32 @@ def test_inline_bytes_of_one_op_have_a_limit() -> None:
     assert world.do(e.CommitSlices(ino.ino, tuple(slices), 0, False)).errno == errno.EINVAL
     assert world.do(e.CommitSlices(ino.ino, tuple(slices[:2]), 0, False)).errno == 0
     assert world.do(e.CommitSlices(ino.ino, (slices[2], slices[2]), 0, False)).errno == errno.EINVAL
-    found = reads.read_slices(world.txn, ino.ino, 0, 1)
-    assert found.inline == {first: b"x" * half, first + 1: b"x" * half}
+    contents = reads.read_slices(world.txn, ino.ino, 0, 1)
+    assert contents.inline == {first: b"x" * half, first + 1: b"x" * half}
 
 
-def test_a_slice_that_one_op_brings_and_covers_is_released() -> None:
+def test_a_slice_overwritten_within_its_own_commit_is_released() -> None:
     world = World()
     first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
-    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
+    inode = world.inode_of(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     slices = (
         e.NewSlice(0, 0, first, 10, 0, 10),
         e.NewSlice(0, 0, first + 1, 10, 0, 10, b"i" * 10),
         e.NewSlice(0, 0, first + 2, 10, 0, 10),
     )
-    assert world.do(e.CommitSlices(made.ino, slices, 0, False)).errno == 0
-    assert [one.slice for one in reads.pending_deletions(world.txn)] == [first]
+    assert world.do(e.CommitSlices(inode.ino, slices, 0, False)).errno == 0
+    assert [deletion.slice for deletion in reads.pending_deletions(world.txn)] == [first]
     assert invariants.check(world.txn) == []
 
 
-def test_damage_stops_instead_of_answering() -> None:
+def test_a_corrupt_inode_raises_instead_of_returning_an_errno() -> None:
     world = World()
     world.txn.data[keys.inode(world.root)] = b"\x01damage"
     with pytest.raises(CorruptState):
         world.do(e.MkDir(world.root, b"a", 0o755, 0, ROOT))
 
 
-def test_another_format_is_refused() -> None:
+def test_a_newer_state_format_is_refused() -> None:
     world = World()
     machine.require_format(world.txn)
     machine.require_format(StrictTxn())
@@ -197,15 +200,15 @@ def test_another_format_is_refused() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("flags", [e.RENAME_NOREPLACE, 0])
-def test_a_big_volume_is_taken_apart_in_steps_that_each_leave_a_sound_state(flags: int) -> None:
+def test_a_large_volume_is_destroyed_in_steps_that_each_leave_a_sound_state(flags: int) -> None:
     world = World()
     parent = world.root
     for depth in range(6):
         for number in range(4):
-            made = world.inode_of(e.MkDir(parent, b"d%d" % number, 0o755, 0, ROOT))
-            file = world.inode_of(e.Create(made.ino, b"f", 0o644, 0, False, ROOT))
+            directory = world.inode_of(e.MkDir(parent, b"d%d" % number, 0o755, 0, ROOT))
+            file = world.inode_of(e.Create(directory.ino, b"f", 0o644, 0, False, ROOT))
             world.do(e.Link(file.ino, parent, b"link%d" % number, ROOT))
-        parent = made.ino
+        parent = directory.ino
         world.do(e.Rename(world.root, b"link%d" % (depth % 4), parent, b"moved", flags, ROOT))
     steps = 0
     while world.serve(e.DestroyVolume(world.volume, 3)).count:
@@ -221,25 +224,27 @@ def test_a_big_volume_is_taken_apart_in_steps_that_each_leave_a_sound_state(flag
 def test_time_does_not_run_back_when_a_leader_with_a_slower_clock_takes_over() -> None:
     world = World()
     machine.apply(world.txn, Entry(100, 5_000, (Item(world.session, 1, 0, e.MkDir(world.root, b"a", 0o755, 0, ROOT)),)))
-    late = machine.last_time(world.txn)
-    assert late > 5_000  # the world's own entries were stamped later
-    made = machine.apply(world.txn, Entry(101, 6_000, (Item(world.session, 2, 0, e.MkDir(world.root, b"b", 0o755, 0, ROOT)),)))
-    assert made[0].inode is not None
-    assert made[0].inode.mtime_ns == late == machine.last_time(world.txn)
+    last_ns = machine.last_time(world.txn)
+    assert last_ns > 5_000  # the world's own entries were stamped later
+    results = machine.apply(
+        world.txn, Entry(101, 6_000, (Item(world.session, 2, 0, e.MkDir(world.root, b"b", 0o755, 0, ROOT)),))
+    )
+    assert results[0].inode is not None
+    assert results[0].inode.mtime_ns == last_ns == machine.last_time(world.txn)
 
 
 @pytest.mark.parametrize(
-    ("ago_ns", "kept"),
+    ("ago_ns", "is_kept"),
     [(5, True), (LATE_NS, True), (LATE_NS + 1, False), (-1, False), (1 << 62, False), (0, True)],
 )
-def test_a_change_under_a_lease_keeps_its_time_unless_that_is_in_the_future_or_too_old(ago_ns: int, kept: bool) -> None:
-    """The trash sorts what is removed by that time, so that nonsense would be damage."""
+def test_a_write_back_change_keeps_its_time_unless_it_is_in_the_future_or_too_old(ago_ns: int, is_kept: bool) -> None:
+    """The trash files removals under this time, so an absurd value would corrupt the state."""
     world = World()
     now_ns = machine.last_time(world.txn) + 2 * LATE_NS
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"a", 0o755, 0, ROOT), now_ns - ago_ns)
-    [made] = machine.apply(world.txn, Entry(100, now_ns, (item,)))
-    assert made.inode is not None
-    assert made.inode.mtime_ns == (now_ns - ago_ns if kept else now_ns)
+    [result] = machine.apply(world.txn, Entry(100, now_ns, (item,)))
+    assert result.inode is not None
+    assert result.inode.mtime_ns == (now_ns - ago_ns if is_kept else now_ns)
     assert machine.last_time(world.txn) == now_ns
 
 

@@ -1,5 +1,8 @@
-"""Three clusters of which one owns the data, whatever is written, copied, promoted and heard of in whatever order: mirrors are
-what their source was, in the end one cluster takes writes, and what was acknowledged is there or in a list of what was lost."""
+"""Three clusters, one of which owns the data, under any order of writes, replication, promotions and fences.
+
+Each mirror equals a past state of its source. In the end exactly one cluster accepts writes, and every acknowledged write is
+either there or listed as lost.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tests.kit.state_in_memory import MemoryStore
 
 
 class Site:
-    """A cluster with its log; `records` are what others can follow."""
+    """A cluster with its log. `records` is the changelog that its mirrors follow."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -73,11 +76,11 @@ class Owners(RuleBasedStateMachine):
         self.replaced: set[str] = set()  # an operator promotes one mirror of a source
 
     def follow(self, site: Site, count: int) -> e.Fence | None:
-        """Some of the source's next records; its fence, if that is what comes next."""
+        """Apply up to `count` of the source's next records. If a fence is reached, stop and return it."""
         at = site.follows
         assert at is not None
-        coming = [record for record in self.sites[at.cluster].records if record.entry.index > at.index]
-        for record in coming[:count]:
+        pending = [record for record in self.sites[at.cluster].records if record.entry.index > at.index]
+        for record in pending[:count]:
             op = record.entry.items[0].op
             if isinstance(op, e.Fence) and op.cluster:
                 return op
@@ -111,11 +114,11 @@ class Owners(RuleBasedStateMachine):
         if planned:
             [fenced] = source.apply(e.Fence(succession.epoch(site.store) + 1, name, f"{name}:1", 0, b""))
             assert not fenced.errno
-            had = source.volumes
-            last_word = self.follow(site, len(source.records))
-            assert last_word is not None
-            assert last_word.cluster == name
-            assert site.volumes == had
+            source_volumes = source.volumes
+            fence = self.follow(site, len(source.records))
+            assert fence is not None
+            assert fence.cluster == name
+            assert site.volumes == source_volumes
             at = site.follows
             assert at is not None
         [result] = site.apply(e.EndMirror(name, at.source, at.index, at.digest))
@@ -126,40 +129,42 @@ class Owners(RuleBasedStateMachine):
     @rule(name=SITES)
     def tell_the_old_owner(self, name: str) -> None:
         site = self.sites[name]
-        turn = succession.predecessor(site.store)
-        if turn is None or site.follows is not None:
+        handover = succession.predecessor(site.store)
+        if handover is None or site.follows is not None:
             return
-        op = e.Fence(turn.epoch, name, f"{name}:1", turn.index, bytes.fromhex(turn.digest))
-        [result] = self.sites[turn.cluster].apply(op)
+        op = e.Fence(handover.epoch, name, f"{name}:1", handover.index, bytes.fromhex(handover.digest))
+        [result] = self.sites[handover.cluster].apply(op)
         assert not result.errno, result
 
     @precondition(lambda self: self.replaced)
     @rule(name=SITES)
     def turn(self, name: str) -> None:
-        """As new_source.py does it: take what is missing from the new owner's own records, then its promotion."""
+        """Switch a mirror to the new owner as new_source.py does: apply the missing records from its log, then its
+        promotion.
+        """
         site = self.sites[name]
         at = site.follows
-        owner = next((one for one in self.sites.values() if at and self.took_over(one, at.cluster)), None)
+        owner = next((candidate for candidate in self.sites.values() if at and self.took_over(candidate, at.cluster)), None)
         if at is None or owner is None:
             return
-        turn = succession.predecessor(owner.store)
-        assert turn is not None
+        handover = succession.predecessor(owner.store)
+        assert handover is not None
         for record in owner.records:
             for item in record.entry.items:
-                here = site.follows
-                if isinstance(item.op, MirrorRecord) and here and item.op.entry.index > here.index:
+                position = site.follows
+                if isinstance(item.op, MirrorRecord) and position and item.op.entry.index > position.index:
                     assert not site.apply(item.op)[0].errno
-            if record.entry.index == turn.at:
+            if record.entry.index == handover.at:
                 [result] = site.apply(e.TurnMirror(owner.name, f"{owner.name}:1", record.digest, b"", record.entry))
-                assert result.errno == (errno.ESTALE if at.index > turn.index else 0)
+                assert result.errno == (errno.ESTALE if at.index > handover.index else 0)
                 return
 
     def took_over(self, site: Site, cluster: str) -> bool:
-        turn = succession.predecessor(site.store)
-        return turn is not None and turn.cluster == cluster and site.follows is None
+        handover = succession.predecessor(site.store)
+        return handover is not None and handover.cluster == cluster and site.follows is None
 
     @invariant()
-    def a_mirror_is_what_its_source_was(self) -> None:
+    def each_mirror_equals_a_past_state_of_its_source(self) -> None:
         for site in getattr(self, "sites", {}).values():
             at = site.follows
             if at is not None:
@@ -173,13 +178,13 @@ class Owners(RuleBasedStateMachine):
             self.tell_the_old_owner(name)
         owners = [site for site in self.sites.values() if site.follows is None and succession.fence(site.store) is None]
         assert len(owners) == 1
-        there = owners[0].volumes | {volume for site in self.sites.values() for volume in self.lost(site)}
-        assert self.acknowledged <= there
+        accounted_for = owners[0].volumes | {volume for site in self.sites.values() for volume in self.lost(site)}
+        assert self.acknowledged <= accounted_for
         for site in self.sites.values():
             assert invariants.check(site.store) == []
 
     def lost(self, site: Site) -> set[str]:
-        """What `keelfs mirror lost` lists of a cluster that was replaced."""
+        """Return the volumes whose creation `keelfs mirror lost` would list for a replaced cluster."""
         fence = succession.fence(site.store)
         if fence is None:
             return set()

@@ -52,7 +52,7 @@ class Scene:
         self.world.do(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, ROOT))
 
     def queued(self) -> list[int]:
-        return [one.slice for one in reads.pending_deletions(self.world.txn)]
+        return [deletion.slice for deletion in reads.pending_deletions(self.world.txn)]
 
 
 @pytest.fixture
@@ -71,13 +71,13 @@ def test_a_pack_is_deleted_with_its_last_file(s: Scene) -> None:
 
 
 @pytest.mark.parametrize("pos", [0, 50, 100])
-def test_a_chunk_owns_a_pack_once(s: Scene, pos: int) -> None:
+def test_a_chunk_with_several_parts_of_a_pack_counts_as_one_owner(s: Scene, pos: int) -> None:
     s.fill()
     assert s.commit(s.b, s.part(300, pos), s.part(400, 500)) == 0
     assert further_owners(s.world.txn, s.pack) == 2
 
 
-def test_a_part_that_its_own_commit_covers_adds_no_owner(s: Scene) -> None:
+def test_a_pack_part_overwritten_within_its_own_commit_adds_no_owner(s: Scene) -> None:
     s.commit(s.a, s.part(0, joins=False))
     assert s.commit(s.b, s.part(100), s.inline(0, 100)) == 0
     assert (further_owners(s.world.txn, s.pack), s.queued()) == (0, [])
@@ -93,7 +93,7 @@ def test_several_parts_of_a_pack_are_appended(s: Scene, joins: bool, size: int, 
     assert 1 + further_owners(s.world.txn, s.pack) == joins + chunks
 
 
-def test_what_cannot_be_joined(s: Scene) -> None:
+def test_invalid_pack_joins_fail_with_einval(s: Scene) -> None:
     s.commit(s.a, s.part(0, joins=False), inline := s.inline(100, PACK_BYTES))
     assert s.commit(s.b, replace(s.part(0), slice=inline.slice)) == errno.EINVAL
     assert s.commit(s.b, replace(s.part(0), slice=s.pack + 1000)) == errno.EINVAL
@@ -104,7 +104,7 @@ def test_what_cannot_be_joined(s: Scene) -> None:
     assert s.commit(s.b, s.part(100)) == errno.EINVAL
 
 
-def test_a_number_is_new_only_once(s: Scene) -> None:
+def test_a_slice_number_cannot_be_committed_as_new_twice(s: Scene) -> None:
     first, inline = s.part(0, joins=False), s.inline(100, 10)
     assert s.commit(s.a, first, inline) == 0
     assert s.commit(s.b, first) == errno.EINVAL
@@ -133,7 +133,7 @@ def test_a_join_needs_an_owner_the_right_size_and_unused_bytes(s: Scene) -> None
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_used_numbers_are_forgotten_with_their_allocation(s: Scene, returns: bool) -> None:
+def test_records_of_used_slice_numbers_are_deleted_with_their_allocation(s: Scene, returns: bool) -> None:
     s.fill()
     (page,) = s.world.txn.scan(keys.SLICE_USES)
     for _ in range(2):
@@ -145,7 +145,7 @@ def test_used_numbers_are_forgotten_with_their_allocation(s: Scene, returns: boo
         s.world.serve(op)
 
 
-def test_the_limits_of_a_spill(s: Scene) -> None:
+def test_spills_are_limited_per_commit_and_per_chunk(s: Scene) -> None:
     assert s.commit(s.a, s.inline(0, SPILL_MAX)) == errno.EINVAL
     assert s.commit(s.a, s.inline(1, SPILL_MAX), spills=True) == errno.EINVAL
     assert s.commit(s.a, s.inline(0, SPILL_MAX), s.inline(0, 1), spills=True) == errno.EINVAL
@@ -167,7 +167,7 @@ def repack(s: Scene, *files: Ino) -> e.Result:
     return s.world.send(e.Repack(s.number(), 250, (CopiedRange(s.pack, 100, 250, 0),), tuple((ino, 0) for ino in files)))
 
 
-def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
+def test_repacking_replaces_fully_copied_extents_without_changing_inodes(s: Scene) -> None:
     s.fill()
     assert s.commit(s.a, s.part(300, 100)) == 0  # only partly copied
     s.resize(s.c, 40)
@@ -179,7 +179,7 @@ def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
     assert s.queued() == [s.pack]
 
 
-def test_what_cannot_be_repacked(s: Scene) -> None:
+def test_invalid_repacks_are_refused(s: Scene) -> None:
     s.fill()
     assert repack(s, s.a).errno == errno.ENOENT
     copies, chunks = (CopiedRange(s.pack, 100, 100, 0),), ((s.b, 0),)
@@ -187,28 +187,28 @@ def test_what_cannot_be_repacked(s: Scene) -> None:
         assert s.world.send(e.Repack(number, size, copies, chunks)).errno == errno.EINVAL
 
 
-def test_a_volume_without_inline_data_takes_no_spill() -> None:
+def test_a_volume_without_inline_data_refuses_spills() -> None:
     s = Scene('{"inline_bytes": 0}')
     assert s.commit(s.a, s.inline(0, 10), spills=True) == errno.EINVAL
 
 
-def test_an_answer_has_all_spilled_data_of_its_chunks(s: Scene) -> None:
+def test_read_slices_returns_all_spilled_data_of_the_returned_chunks(s: Scene) -> None:
     for chunk, count in enumerate((4, 1, 4, 4)):
         s.resize(s.a, chunk * CHUNK_BYTES)
         for _ in range(count):
             assert s.commit(s.a, s.inline(0, SPILL_MAX), append=True, spills=True) == 0
-    found = reads.read_slices(s.world.txn, s.a, 0, 4)
-    assert found.inline.keys() == {one.slice for row in found.chunks.values() for one in row}
+    contents = reads.read_slices(s.world.txn, s.a, 0, 4)
+    assert contents.inline.keys() == {extent.slice for row in contents.chunks.values() for extent in row}
 
 
 @pytest.mark.parametrize("size", [50, 5000])
 def test_a_repair_does_not_spread_one_wrong_size_over_a_pack(s: Scene, size: int) -> None:
     s.fill()
-    key, right = keys.chunk(s.a, 0), dict(s.world.txn.scan(keys.CHUNK))
-    s.world.txn.put(key, extents.encode([one._replace(size=size) for one in extents.decode(right[key])]))
+    key, intact = keys.chunk(s.a, 0), dict(s.world.txn.scan(keys.CHUNK))
+    s.world.txn.put(key, extents.encode([extent._replace(size=size) for extent in extents.decode(intact[key])]))
     for op in steps(plan(s.world.txn).changes):
         s.world.serve(op)
-    assert dict(s.world.txn.scan(keys.CHUNK)) == right
+    assert dict(s.world.txn.scan(keys.CHUNK)) == intact
 
 
 def test_a_repack_skips_a_file_that_is_gone_and_keeps_the_digests(s: Scene) -> None:
@@ -235,6 +235,6 @@ def test_a_repack_of_inline_slices_lowers_the_charge(s: Scene) -> None:
     slices = [s.inline(at, 4096) for at in range(8)]  # each keeps 4,096 bytes in the state, of which few are visible
     assert s.commit(s.a, *slices) == 0
     before = reads.getattr(s.world.txn, s.a)
-    copies = tuple([CopiedRange(one.slice, 0, 4096, 4096 * at) for at, one in enumerate(slices)])
+    copies = tuple([CopiedRange(new_slice.slice, 0, 4096, 4096 * at) for at, new_slice in enumerate(slices)])
     assert s.world.do(e.Repack(s.number(), 8 * 4096, copies, ((s.a, 0),))).count == 1
     assert reads.getattr(s.world.txn, s.a).allocated == before.size < before.allocated

@@ -1,4 +1,4 @@
-"""The permissions of a copy admit nobody whom the source kept out, for any user in any groups."""
+"""A copy grants no access that its source denied, for any user with any set of groups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IDS = (1, 2, 3)
 PEOPLE = [(uid, groups) for uid in (*IDS, 4) for size in range(4) for groups in itertools.combinations(IDS, size)]
 
 
-def any_directory(rng: random.Random) -> Permissions:
+def random_directory(rng: random.Random) -> Permissions:
     def entries(tag: int, *numbers: int) -> list[AclEntry]:
         return [AclEntry(tag, rng.choice((0, 1, 4, 5, 5, 7)), *numbers)]
 
@@ -39,20 +39,20 @@ def rights(directory: Permissions, uid: int, groups: tuple[int, ...]) -> int:
     return sum(bit for bit in (1, 2, 4) if acl.permits(entries, bit, uid, directory.gid, groups.__contains__))
 
 
-def test_nobody_gains_access() -> None:
+def test_a_copy_grants_no_access_that_the_source_denied() -> None:
     rng = random.Random(1)
     for _ in range(400):
-        source, left, entered = (any_directory(rng) for _ in range(3))
-        copy = source.owned_by(rng.choice(IDS), rng.choice(IDS)).copied_by(0, barriers_left([left], [entered], 0))
+        source, old_parent, new_parent = (random_directory(rng) for _ in range(3))
+        copy = source.owned_by(rng.choice(IDS), rng.choice(IDS)).copied_by(0, barriers_left([old_parent], [new_parent], 0))
         for person in PEOPLE:
-            if person[0] == copy.uid and rights(entered, *person) & 1:
-                assert rights(left, *person) & 1, (left, entered, copy, person)
-            if person[0] not in (source.uid, copy.uid) and rights(entered, *person) & 1:
-                before = rights(source, *person) if rights(left, *person) & 1 else 0
-                assert not rights(copy, *person) & ~before, (source, left, entered, copy, person)
+            if person[0] == copy.uid and rights(new_parent, *person) & 1:
+                assert rights(old_parent, *person) & 1, (old_parent, new_parent, copy, person)
+            if person[0] not in (source.uid, copy.uid) and rights(new_parent, *person) & 1:
+                before = rights(source, *person) if rights(old_parent, *person) & 1 else 0
+                assert not rights(copy, *person) & ~before, (source, old_parent, new_parent, copy, person)
 
 
-def test_a_team_keeps_its_access() -> None:
+def test_a_copy_of_a_group_directory_stays_accessible_to_the_group() -> None:
     team, below = Permissions(0, 7, stat.S_IFDIR | 0o2770), Permissions(1, 7, stat.S_IFDIR | 0o2775)
     assert below.copied_by(0, [team]) == team  # the owner may have left the team
     assert below.copied_by(1, [team]) == below._replace(mode=team.mode)
@@ -60,7 +60,7 @@ def test_a_team_keeps_its_access() -> None:
     assert not barriers_left([team], [team], 1)
 
 
-def test_a_repeated_request_learns_the_losses() -> None:
+def test_reported_losses_survive_in_the_stored_result_for_retries() -> None:
     result = Result(0, Losses().add([Loss.QUOTA], b"a\xff").add([Loss.QUOTA], b"b").encode(), count=3)
     assert codec.decode_result(codec.encode_result(result)) == result
     assert Losses().add_encoded(result.detail, b"top").lines() == [Loss.QUOTA.value.format("top/a\ufffd and 1 more")]
@@ -70,7 +70,8 @@ def test_a_repeated_request_learns_the_losses() -> None:
 def test_only_a_directory_without_its_own_protection_is_pruned(protection: str) -> None:
     world = World()
     root, mark = world.resolve(""), (b"user.s3", b"implicit")
-    cred, mode = e.Cred(7, 0, skip_checks=True) if protection == "owner" else e.ROOT, 0o750 if protection == "mode" else 0o755
+    cred = e.Cred(7, 0, skip_checks=True) if protection == "owner" else e.ROOT
+    mode = 0o750 if protection == "mode" else 0o755
     ino = world.inode_of(e.MkDir(parent=root, name=b"d", mode=mode, umask=0, cred=cred)).ino
     world.do(e.SetXattr(ino, *mark, 0, e.ROOT))
     changes = {

@@ -1,7 +1,7 @@
 """Limits under random operations: no user ever exceeds one, and every account equals a recount.
 
-After each step every invariant is checked, I27 to I29 among them. An account may be above a limit only when it was already: the
-limit came later, or space was taken away. Several ops share an entry, as they do in a busy server.
+The invariants, among them I27 to I29, are checked at the end of each run. After each step, an account may be above a limit only
+if it already was, because the limit was set or lowered later. Several ops share an entry, as they do in a busy server.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ class Quotas(RuleBasedStateMachine):
     @rule(path=PATHS, name=NAMES, owner=OWNERS, kind=st.integers(0, 2))
     def make(self, path: bytes, name: bytes, owner: int, kind: int) -> None:
         parent, cred = self.place(path), Cred(owner, owner, skip_checks=True)
-        made = (
+        candidates = (
             e.MkDir(parent, name, 0o755, 0, cred),
             e.Create(parent, name, 0o644, 0, False, cred),
             e.SymLink(parent, name, b"x", cred),
         )
-        self.later(made[kind])
+        self.later(candidates[kind])
 
     @rule(path=PATHS, at=FEW, units=st.integers(1, 4))
     def write(self, path: bytes, at: int, units: int) -> None:
@@ -112,39 +112,39 @@ class Quotas(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        """The pending ops of all clients as one entry."""
+        """Apply the pending ops of all clients as one entry."""
         items = [Item(self.sessions[at % 4], 0, 0, op) for at, op in enumerate(self.pending)]
         self.pending = []
         self.world.apply(*items)
 
     def excess(self) -> dict[bytes, tuple[int, int]]:
-        """By how much each account is above its limits."""
-        found = {}
+        """Return, for each account, by how many bytes and inodes it exceeds its limits."""
+        excess_by_key = {}
         for prefix in (keys.TREE, keys.OWNER):
             for key, value in self.world.txn.scan(prefix):
-                held = codec.decode_account(value)
-                limits = held.limits or Limits()
-                size = held.bytes - limits.bytes if limits.bytes else 0
-                inodes = held.files + held.dirs - limits.inodes if limits.inodes else 0
-                found[key] = (max(size, 0), max(inodes, 0))
-        return found
+                account = codec.decode_account(value)
+                limits = account.limits or Limits()
+                size = account.bytes - limits.bytes if limits.bytes else 0
+                inodes = account.files + account.dirs - limits.inodes if limits.inodes else 0
+                excess_by_key[key] = (max(size, 0), max(inodes, 0))
+        return excess_by_key
 
     @invariant()
-    def no_limit_is_passed(self) -> None:
+    def no_limit_is_exceeded(self) -> None:
         if not hasattr(self, "world"):
             return
-        now = self.excess()
-        for key, (size, inodes) in now.items():
+        current = self.excess()
+        for key, (size, inodes) in current.items():
             before = self.above.get(key, (0, 0))
             assert size <= before[0], (key, before, size)
             assert inodes <= before[1], (key, before, inodes)
-        self.above = now
-        held = reads.statfs(self.world.txn, self.world.volume)
-        assert held.usage.bytes <= held.settings.capacity_bytes
-        assert held.usage.inodes <= held.settings.capacity_inodes
+        self.above = current
+        ledger = reads.statfs(self.world.txn, self.world.volume)
+        assert ledger.usage.bytes <= ledger.settings.capacity_bytes
+        assert ledger.usage.inodes <= ledger.settings.capacity_inodes
 
     def teardown(self) -> None:
-        """A dump has the limits, too."""
+        """Check that the limits survive a dump and load, and that all invariants hold."""
         if hasattr(self, "world"):
             self.flush()
             check_reload(self.world.txn)
@@ -152,12 +152,12 @@ class Quotas(RuleBasedStateMachine):
 
 
 @pytest.mark.budget(full_s=30)
-def test_quotas_during_random_changes(budget: Budget) -> None:
+def test_random_changes_never_exceed_a_quota(budget: Budget) -> None:
     budget.run_machine(Quotas, steps=50)
 
 
-def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> None:
-    """The entry's boundaries are an accident of timing: what is held does not depend on them."""
+def test_usage_is_the_same_whether_or_not_operations_share_an_entry() -> None:
+    """How operations are grouped into entries depends on timing, so it must not affect the accounts."""
 
     def ops(root: int) -> list[e.Op]:
         return [
@@ -173,44 +173,44 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
 
     together, apart = World(), World()
     results = together.apply(*[Item(together.session, 0, 0, op) for op in ops(together.root)])
-    assert [one.errno for one in results] == [apart.do(op).errno for op in ops(apart.root)] == [0] * 8
+    assert [result.errno for result in results] == [apart.do(op).errno for op in ops(apart.root)] == [0] * 8
     for prefix in (keys.TREE, keys.OWNER, keys.LEDGER):
         assert list(together.txn.scan(prefix)) == list(apart.txn.scan(prefix))
 
 
-def test_a_directory_that_is_its_own_ancestor_is_damage_and_no_endless_way_up() -> None:
+def test_a_directory_cycle_raises_corrupt_state_instead_of_looping() -> None:
     world = World()
-    made = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
-    account = codec.decode_account(world.txn.data[keys.tree(made.ino)])
-    world.txn.data[keys.tree(made.ino)] = codec.encode_account(account._replace(parent=made.ino))
+    directory = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    account = codec.decode_account(world.txn.data[keys.tree(directory.ino)])
+    world.txn.data[keys.tree(directory.ino)] = codec.encode_account(account._replace(parent=directory.ino))
     with pytest.raises(CorruptState, match="its own ancestor"):
-        world.do(e.Create(made.ino, b"f", 0o644, 0, False, ROOT))
+        world.do(e.Create(directory.ino, b"f", 0o644, 0, False, ROOT))
 
 
-def test_no_account_is_asked_to_hold_more_than_it_can_count() -> None:
-    """The largest files cost nothing to allocate. Their sum did not fit into an account, which made the volume read-only."""
+def test_huge_allocations_cannot_overflow_usage() -> None:
+    """Regression: the sum of several preallocated files of the maximum size overflowed, which made the volume read-only."""
     world = World()
     refused = None
     for number in range(130):
-        made = world.inode_of(e.Create(world.root, b"f%d" % number, 0o644, 0, True, ROOT))
-        refused = world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX)).errno
+        file = world.inode_of(e.Create(world.root, b"f%d" % number, 0o644, 0, True, ROOT))
+        refused = world.do(e.Fallocate(file.ino, 0, 0, FILE_SIZE_MAX)).errno
         if refused:
             break
     assert refused == errno.ENOSPC
     assert invariants.check(world.txn) == []
 
 
-def test_nor_by_the_directories_that_one_file_is_in() -> None:
+def test_hard_links_cannot_overflow_usage() -> None:
     world = World()
-    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, ROOT))
-    assert world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX // 2)).errno == 0
+    file = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, ROOT))
+    assert world.do(e.Fallocate(file.ino, 0, 0, FILE_SIZE_MAX // 2)).errno == 0
     refused = None
     for number in range(300):
         parent = world.inode_of(e.MkDir(world.root, b"d%d" % number, 0o755, 0, ROOT))
-        refused = world.do(e.Link(made.ino, parent.ino, b"f", ROOT)).errno
+        refused = world.do(e.Link(file.ino, parent.ino, b"f", ROOT)).errno
         if refused:
             break
     assert refused == errno.ENOSPC
-    assert world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX)).errno == errno.ENOSPC  # it would count in every directory
+    assert world.do(e.Fallocate(file.ino, 0, 0, FILE_SIZE_MAX)).errno == errno.ENOSPC  # it would count in every directory
     assert invariants.check(world.txn) == []
     assert world.do(e.Unlink(world.root, b"f", ROOT)).errno == 0

@@ -1,8 +1,8 @@
-"""Files as naive maps of bytes beside the core: fallocate, copy_range, commit, truncate, link and reap in any order.
+"""The core against a naive model of file contents: fallocate, copy_range, commit, truncate, link and reap in any order.
 
-A model's file is a dict from position to what is there: (slice, byte of the slice), or ZERO where it is allocated and was never
-written. Who owns a slice, what is free, and what a volume holds is counted from that by looking at every byte. Positions are in
-units around the borders of the first chunks, so that a whole file is a few hundred units; a shift moves whole units.
+A model file is a dict from position to (slice, offset in the slice), or to ZERO where space is allocated but unwritten. Slice
+owners, freed slices and the volume's usage are recomputed from these dicts. Positions are multiples of UNIT near the first
+chunk boundaries, so a file has only a few hundred units, and a shift moves whole units.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ WHICH = st.integers(0, 2)
 
 
 class File:
-    """`units`: unit number -> what it holds."""
+    """The model of a file. `units` maps each unit's number to its contents."""
 
     def __init__(self, ino: Ino) -> None:
         self.ino = ino
@@ -60,9 +60,9 @@ class Files(RuleBasedStateMachine):
         self.files: list[File] = []
         self.written: set[int] = set()
         for number in range(3):
-            self.files.append(self.made(number))
+            self.files.append(self.create_file(number))
 
-    def made(self, number: int) -> File:
+    def create_file(self, number: int) -> File:
         op = e.Create(self.world.root, b"f%d" % number, 0o644, 0, True, ROOT)
         inode = self.world.inode_of(op)
         return File(inode.ino)
@@ -92,7 +92,7 @@ class Files(RuleBasedStateMachine):
         file = self.files[which]
         self.expect(e.SetAttr(file.ino, e.SetAttrValid.SIZE, 0, 0, 0, size * UNIT, 0, 0, 0, ROOT))
         if size <= file.size:
-            file.units = {at: what for at, what in file.units.items() if at < size}
+            file.units = {at: content for at, content in file.units.items() if at < size}
         file.size = size
 
     @rule(which=WHICH, at=UNITS, length=LENGTHS, keep=st.booleans())
@@ -114,7 +114,7 @@ class Files(RuleBasedStateMachine):
     def punch(self, which: int, at: int, length: int) -> None:
         file = self.files[which]
         self.expect(e.Fallocate(file.ino, PUNCH_HOLE | KEEP_SIZE, at * UNIT, length * UNIT))
-        file.units = {unit: what for unit, what in file.units.items() if not at <= unit < at + length}
+        file.units = {unit: content for unit, content in file.units.items() if not at <= unit < at + length}
 
     @rule(which=WHICH, at=UNITS, length=LENGTHS)
     def collapse(self, which: int, at: int, length: int) -> None:
@@ -124,8 +124,8 @@ class Files(RuleBasedStateMachine):
             self.expect(op, errno.EINVAL)
             return
         self.expect(op)
-        moved = {unit - length: what for unit, what in file.units.items() if unit >= at + length}
-        file.units = {unit: what for unit, what in file.units.items() if unit < at} | moved
+        moved = {unit - length: content for unit, content in file.units.items() if unit >= at + length}
+        file.units = {unit: content for unit, content in file.units.items() if unit < at} | moved
         file.size -= length
 
     @rule(which=WHICH, at=UNITS, length=LENGTHS)
@@ -136,7 +136,7 @@ class Files(RuleBasedStateMachine):
             self.expect(op, errno.EINVAL)
             return
         self.expect(op)
-        file.units = {unit if unit < at else unit + length: what for unit, what in file.units.items()}
+        file.units = {unit if unit < at else unit + length: content for unit, content in file.units.items()}
         file.size += length
 
     @rule(which=WHICH, at=UNITS, to=WHICH, at2=UNITS, length=LENGTHS)
@@ -151,28 +151,30 @@ class Files(RuleBasedStateMachine):
         if not length:
             return
         copied = {at2 + n: source.units[at + n] for n in range(length) if at + n in source.units}
-        target.units = {unit: what for unit, what in target.units.items() if not at2 <= unit < at2 + length} | copied
+        target.units = {unit: content for unit, content in target.units.items() if not at2 <= unit < at2 + length} | copied
         target.size = max(target.size, at2 + length)
 
     @rule(which=WHICH, chunk=st.integers(0, 2), chosen=st.integers(1, 255), late=st.booleans())
     def compact(self, which: int, chunk: int, chosen: int, late: bool) -> None:
-        """Some of a chunk's extents with bytes go to a new slice; `late`: after a change that nobody told of."""
+        """Compact the data extents that the bits of `chosen` select. If `late`, a write comes first and the
+        compaction fails.
+        """
         file = self.files[which]
         row = reads.read_slices(self.world.txn, file.ino, chunk, 1).chunks.get(chunk, [])
-        taken = [one for at, one in enumerate(row) if one.slice != ZEROS and chosen >> at % 8 & 1]
-        if not taken:
+        selected = [extent for at, extent in enumerate(row) if extent.slice != ZEROS and chosen >> at % 8 & 1]
+        if not selected:
             return
         places: list[tuple[int, int]] = []
-        for one in taken:
-            if places and sum(places[-1]) == one.pos:
-                places[-1] = (places[-1][0], places[-1][1] + one.length)
+        for extent in selected:
+            if places and sum(places[-1]) == extent.pos:
+                places[-1] = (places[-1][0], places[-1][1] + extent.length)
             else:
-                places.append((one.pos, one.length))
-        seen = [one for one in row if taken[0].pos <= one.pos <= taken[-1].pos]
+                places.append((extent.pos, extent.length))
+        old_extents = [extent for extent in row if selected[0].pos <= extent.pos <= selected[-1].pos]
         number, self.next_slice = self.next_slice, self.next_slice + 1
-        op = e.CompactChunk(file.ino, chunk, number, tuple(places), compact_chunk.digest(seen))
+        op = e.CompactChunk(file.ino, chunk, number, tuple(places), compact_chunk.digest(old_extents))
         if late:
-            self.write(which, chunk * PER_CHUNK + taken[-1].pos // UNIT, 1)
+            self.write(which, chunk * PER_CHUNK + selected[-1].pos // UNIT, 1)
             self.expect(op, errno.EAGAIN)
             return
         self.expect(op)
@@ -185,11 +187,11 @@ class Files(RuleBasedStateMachine):
 
     @rule(which=WHICH)
     def replace(self, which: int) -> None:
-        """The file loses its name and is reaped; another takes its place."""
+        """Unlink and reap a file, and create a new one in its place."""
         self.expect(e.Unlink(self.world.root, b"f%d" % which, ROOT))
         while self.world.serve(e.Reap((self.files[which].ino,), 1)).first:
             pass
-        self.files[which] = self.made(which)
+        self.files[which] = self.create_file(which)
 
     # --- what must hold -----------------------------------------------------------------------------------------------
 
@@ -206,44 +208,46 @@ class Files(RuleBasedStateMachine):
             assert (inode.size, inode.allocated) == (file.size * UNIT, len(file.units) * UNIT)
             charged += usage.charged(inode.allocated)
             assert units_of(txn, file.ino) == file.units
-            shown = reads.read_slices(txn, file.ino, 0, file.size // PER_CHUNK + 20).chunks  # also beyond the end
-            assert sum(one.length for row in shown.values() for one in row) // UNIT == len(
+            chunks = reads.read_slices(txn, file.ino, 0, file.size // PER_CHUNK + 20).chunks  # also beyond the end
+            assert sum(extent.length for row in chunks.values() for extent in row) // UNIT == len(
                 [unit for unit in file.units if unit < -(-file.size // PER_CHUNK) * PER_CHUNK]
             )
             for unit, (number, _) in file.units.items():
                 owners.setdefault(number, set()).add((file.ino, unit // PER_CHUNK))
         assert reads.statfs(txn, self.world.volume).usage.bytes == charged
         owners.pop(ZEROS, None)
-        further = {keys.number_at(key): codec.decode_counter(value) for key, value in txn.scan(keys.SLICE_REFS)}
-        assert further == {number: len(where) - 1 for number, where in owners.items() if len(where) > 1}
-        pending = {one.slice for one in reads.pending_deletions(txn)}
+        extra_owners = {keys.number_at(key): codec.decode_counter(value) for key, value in txn.scan(keys.SLICE_REFS)}
+        assert extra_owners == {
+            number: len(owning_chunks) - 1 for number, owning_chunks in owners.items() if len(owning_chunks) > 1
+        }
+        pending = {deletion.slice for deletion in reads.pending_deletions(txn)}
         assert pending == self.written - owners.keys()
 
     def teardown(self) -> None:
-        """The same log gives the same bytes, and a dump the same volume."""
+        """Check that replaying the log gives an identical state, and that the volume survives a dump and load."""
         if hasattr(self, "world"):
-            again = DictTxn()
+            replayed = DictTxn()
             for entry in self.world.log:
-                machine.apply(again, entry)
-            assert again.data == self.world.txn.data
+                machine.apply(replayed, entry)
+            assert replayed.data == self.world.txn.data
             with mock.patch.object(tree_dump, "BATCH_BYTES", 200):
                 check_reload(self.world.txn)
 
 
 def units_of(txn: DictTxn, ino: int) -> dict[int, tuple[int, int]]:
-    """What every unit of a file holds, also beyond its end."""
-    found = {}
+    """Return the contents of every unit of a file, including units beyond its end."""
+    units = {}
     for key, value in txn.scan(keys.chunks(ino)):
         base = keys.short_at(key, 9) * PER_CHUNK
         if run := extents.run_before(value):
-            found |= dict.fromkeys(range(base - run * PER_CHUNK, base + PER_CHUNK), ZERO)
+            units |= dict.fromkeys(range(base - run * PER_CHUNK, base + PER_CHUNK), ZERO)
             continue
-        for one in extents.decode(value):
-            assert not (one.pos | one.length | one.off) % UNIT
-            for n in range(one.length // UNIT):
-                number = one.off // UNIT + n if one.slice != ZEROS else 0
-                found[base + one.pos // UNIT + n] = (one.slice, number)
-    return found
+        for extent in extents.decode(value):
+            assert not (extent.pos | extent.length | extent.off) % UNIT
+            for n in range(extent.length // UNIT):
+                number = extent.off // UNIT + n if extent.slice != ZEROS else 0
+                units[base + extent.pos // UNIT + n] = (extent.slice, number)
+    return units
 
 
 def test_random_range_operations_match_the_model(budget: Budget) -> None:
@@ -253,12 +257,12 @@ def test_random_range_operations_match_the_model(budget: Budget) -> None:
 # --- single rules -----------------------------------------------------------------------------------------------------
 
 
-def opened(settings_json: str = "{}", files: int = 2) -> tuple[World, list[Ino], int]:
+def world_with_files(settings_json: str = "{}", files: int = 2) -> tuple[World, list[Ino], int]:
     """A world with files f0, f1, ..., and the first of a thousand slice numbers."""
     world = World(settings_json)
     first = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
-    made = [world.do(e.Create(world.root, b"f%d" % n, 0o644, 0, True, ROOT)).inode for n in range(files)]
-    return world, [inode.ino for inode in made if inode is not None], first
+    inodes = [world.do(e.Create(world.root, b"f%d" % n, 0o644, 0, True, ROOT)).inode for n in range(files)]
+    return world, [inode.ino for inode in inodes if inode is not None], first
 
 
 def extents_of(world: World, ino: int) -> dict[int, list[Extent]]:
@@ -288,8 +292,8 @@ def write(world: World, ino: int, at: int, length: int, number: int, data: bytes
         (INSERT_RANGE, 0, FILE_SIZE_MAX, errno.EFBIG),
     ],
 )
-def test_refusals_of_fallocate(mode: int, offset: int, length: int, number: int) -> None:
-    world, (ino, _), first = opened()
+def test_fallocate_refuses_invalid_modes_and_ranges(mode: int, offset: int, length: int, number: int) -> None:
+    world, (ino, _), first = world_with_files()
     assert write(world, ino, 0, 8192, first).errno == 0
     assert world.do(e.Fallocate(ino, mode, offset, length)).errno == number
     assert invariants.check(world.txn) == []
@@ -302,42 +306,42 @@ PEBIBYTE = 1 << 50
 @pytest.mark.parametrize("mode", [0, KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE])
 @pytest.mark.parametrize("size", [2 << 40, PEBIBYTE, FILE_SIZE_MAX - 5])
 def test_a_range_of_any_size_is_allocated_by_a_few_records(mode: int, size: int) -> None:
-    world, (ino, _), first = opened()
+    world, (ino, _), first = world_with_files()
     assert write(world, ino, 3 * CHUNK_BYTES, 4096, first).errno == 0
-    made = world.do(e.Fallocate(ino, mode, 5, size))
-    assert (made.errno, made.count) == (0, size)
-    assert made.inode is not None
+    result = world.do(e.Fallocate(ino, mode, 5, size))
+    assert (result.errno, result.count) == (0, size)
+    assert result.inode is not None
     tail = extents.EXTENT_CHARGE - 5 if size % CHUNK_BYTES == 0 else 0  # a last chunk of 5 bytes is charged for its record
-    assert made.inode.allocated == size + tail
+    assert result.inode.allocated == size + tail
     assert len(list(world.txn.scan(keys.chunks(ino)))) <= 5
     assert write(world, ino, size // 2 // 4096 * 4096, 4096, first + 1).errno == 0
     assert invariants.check(world.txn) == []
     punched = world.inode_of(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, size // 4, size // 2))
     edge = extents.EXTENT_CHARGE - 5 if size % CHUNK_BYTES else 0  # a chunk keeps 5 bytes
     assert punched.allocated == size - size // 2 + tail + edge
-    cut = world.inode_of(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, 3 * CHUNK_BYTES + 100, 0, 0, 0, ROOT))
-    assert cut.allocated == 3 * CHUNK_BYTES + 95
+    truncated = world.inode_of(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, 3 * CHUNK_BYTES + 100, 0, 0, 0, ROOT))
+    assert truncated.allocated == 3 * CHUNK_BYTES + 95
     assert invariants.check(world.txn) == []
 
 
-def test_many_records_change_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, (ino, _), first = opened()
+def test_punching_a_hole_across_many_chunks_proceeds_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, (ino, _), first = world_with_files()
     for chunk in range(7):
         assert write(world, ino, chunk * CHUNK_BYTES, 4096, first + chunk).errno == 0
     monkeypatch.setattr(ranges, "STEP_RECORDS", 3)
-    offset, left, steps = 100, 20 * CHUNK_BYTES, 0
-    while left:
-        done = world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, offset, left)).count
-        assert done
-        offset, left, steps = offset + done, left - done, steps + 1
+    offset, remaining, steps = 100, 20 * CHUNK_BYTES, 0
+    while remaining:
+        punched = world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, offset, remaining)).count
+        assert punched
+        offset, remaining, steps = offset + punched, remaining - punched, steps + 1
     assert steps == 3
     assert extents.decode(world.txn.data[keys.chunk(ino, 0)])[0].length == 100
     assert len(list(world.txn.scan(keys.chunks(ino)))) == 1
 
 
 @pytest.mark.parametrize("stride", [1, 5, 1000])
-def test_a_long_file_is_cut_in_steps_from_its_end(stride: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    world, (ino, _), first = opened()
+def test_a_long_file_is_truncated_in_steps_from_its_end(stride: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, (ino, _), first = world_with_files()
     for n in range(10):
         assert write(world, ino, n * stride * CHUNK_BYTES, 4096, first + n).errno == 0
     monkeypatch.setattr(ranges, "STEP_RECORDS", 3)
@@ -355,19 +359,21 @@ def test_a_long_file_is_cut_in_steps_from_its_end(stride: int, monkeypatch: pyte
 
 
 def test_a_search_for_data_skips_allocated_ranges() -> None:
-    world, (ino, _), first = opened()
+    world, (ino, _), first = world_with_files()
     assert world.do(e.Fallocate(ino, 0, 0, PEBIBYTE)).errno == 0
     assert write(world, ino, PEBIBYTE // 2, 4096, first).errno == 0
-    asked = 0
+    queries = 0
     chunk = 1
-    while not any(one.slice != ZEROS for row in reads.read_slices(world.txn, ino, chunk, 1).chunks.values() for one in row):
+    while not any(
+        extent.slice != ZEROS for row in reads.read_slices(world.txn, ino, chunk, 1).chunks.values() for extent in row
+    ):
         chunk += reads.read_slices(world.txn, ino, chunk, 1).covered
-        asked += 1
-    assert (chunk, asked) == (PEBIBYTE // 2 // CHUNK_BYTES, 1)
+        queries += 1
+    assert (chunk, queries) == (PEBIBYTE // 2 // CHUNK_BYTES, 1)
 
 
-def test_only_regular_files_have_ranges() -> None:
-    world, (ino, _), _ = opened()
+def test_fallocate_and_copy_range_require_regular_files() -> None:
+    world, (ino, _), _ = world_with_files()
     fifo = world.inode_of(e.MkNod(world.root, b"p", 0o010644, 0, 0, ROOT))
     assert world.do(e.Fallocate(world.root, 0, 0, 1)).errno == errno.EISDIR
     assert world.do(e.Fallocate(fifo.ino, 0, 0, 1)).errno == errno.ENODEV
@@ -377,7 +383,7 @@ def test_only_regular_files_have_ranges() -> None:
 
 
 def test_a_file_that_is_allocated_bit_by_bit_stays_one_extent() -> None:
-    world, (ino, _), _ = opened()
+    world, (ino, _), _ = world_with_files()
     for n in range(50):
         assert world.do(e.Fallocate(ino, 0, 100 * n, 150)).errno == 0
     assert extents_of(world, ino) == {0: [Extent(0, 5050, ZEROS, 0, 0, False)]}
@@ -385,8 +391,8 @@ def test_a_file_that_is_allocated_bit_by_bit_stays_one_extent() -> None:
     assert extents_of(world, ino) == {0: [Extent(0, 6000, ZEROS, 0, 0, False)]}
 
 
-def test_allocated_space_is_paid_at_once_and_shared_space_in_full() -> None:
-    world, (ino, other), first = opened('{"capacity_bytes": 65536}')
+def test_preallocated_and_shared_space_are_charged_in_full() -> None:
+    world, (ino, other), first = world_with_files('{"capacity_bytes": 65536}')
     assert world.do(e.Fallocate(ino, 0, 0, 65537)).errno == errno.ENOSPC
     assert world.do(e.Fallocate(ino, 0, 0, 32768)).errno == 0
     assert write(world, ino, 0, 32768, first).errno == 0
@@ -395,12 +401,12 @@ def test_allocated_space_is_paid_at_once_and_shared_space_in_full() -> None:
     assert reads.statfs(world.txn, world.volume).usage.bytes == 65536
 
 
-def test_inline_bytes_are_shared_anywhere_and_go_with_the_last_owner() -> None:
-    world, (ino, other), first = opened()
+def test_inline_data_is_shared_at_any_offset_and_deleted_with_its_last_owner() -> None:
+    world, (ino, other), first = world_with_files()
     assert write(world, ino, 0, 100, first, b"i" * 100).errno == 0
     assert world.do(e.CopyRange(ino, 0, other, 2 * CHUNK_BYTES - 50, 100)).count == 100
-    found = reads.read_slices(world.txn, other, 1, 2)
-    assert found.inline == {first: b"i" * 100}
+    contents = reads.read_slices(world.txn, other, 1, 2)
+    assert contents.inline == {first: b"i" * 100}
     assert world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, 0, 100)).errno == 0
     assert world.do(e.Fallocate(other, ZERO_RANGE, 2 * CHUNK_BYTES, 50)).errno == 0
     assert world.txn.get(keys.inline(first)) is not None
@@ -409,20 +415,20 @@ def test_inline_bytes_are_shared_anywhere_and_go_with_the_last_owner() -> None:
     assert invariants.check(world.txn) == []
 
 
-def test_a_chunk_takes_so_many_inline_bytes_and_no_more() -> None:
-    """They come in one answer. What cannot be shared is copied by whoever asked."""
-    world, (ino, other), first = opened('{"inline_bytes": 65536}')
+def test_copy_range_respects_the_inline_limit_of_a_chunk() -> None:
+    """A chunk's inline data must fit in one reply. Beyond the limit, the caller has to copy the bytes itself."""
+    world, (ino, other), first = world_with_files('{"inline_bytes": 65536}')
     for n in range(17):
         assert write(world, ino, 0, 65536, first + n, bytes(65536)).errno == 0
         result = world.do(e.CopyRange(ino, 0, other, n * 65536, 65536))
         assert result.errno == (errno.EOPNOTSUPP if n == 16 else 0)
-    found = reads.read_slices(world.txn, other, 0, 1)
-    assert sum(map(len, found.inline.values())) == ranges.INLINE_CHUNK_MAX
+    contents = reads.read_slices(world.txn, other, 0, 1)
+    assert sum(map(len, contents.inline.values())) == ranges.INLINE_CHUNK_MAX
 
 
 def test_a_shared_slice_cannot_be_committed() -> None:
-    """What a client invents is refused: the slice has owners, and would get one that nobody counts."""
-    world, (ino, other), first = opened()
+    """The slice already has owners, so a forged commit would add an owner that its reference count does not include."""
+    world, (ino, other), first = world_with_files()
     assert write(world, ino, 0, 100, first).errno == 0
     assert world.do(e.CopyRange(ino, 0, other, 0, 100)).count == 100
     third = world.inode_of(e.Create(world.root, b"g", 0o644, 0, True, ROOT))
@@ -430,8 +436,8 @@ def test_a_shared_slice_cannot_be_committed() -> None:
     assert write(world, third.ino, 0, 100, ZEROS).errno == errno.EINVAL
 
 
-def test_a_copy_stops_where_the_source_ends_and_after_what_one_op_may_touch(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, (ino, other), first = opened()
+def test_copy_range_stops_at_the_end_of_the_source_and_at_the_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, (ino, other), first = world_with_files()
     for n in range(6):
         assert write(world, ino, 20 * n, 10, first + n).errno == 0
     assert world.do(e.CopyRange(ino, 100, other, 0, 1000)).count == 10
@@ -444,8 +450,8 @@ def test_a_copy_stops_where_the_source_ends_and_after_what_one_op_may_touch(monk
     assert invariants.check(world.txn) == []
 
 
-def test_a_shift_of_too_much_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, (ino, _), first = opened()
+def test_insert_range_refuses_to_shift_too_many_extents(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, (ino, _), first = world_with_files()
     for n in range(4):
         assert write(world, ino, 8192 * n, 4096, first + n).errno == 0
     monkeypatch.setattr(ranges, "SHIFTED_EXTENTS_MAX", 3)
@@ -454,8 +460,8 @@ def test_a_shift_of_too_much_is_refused(monkeypatch: pytest.MonkeyPatch) -> None
     assert world.do(e.Fallocate(ino, INSERT_RANGE, 0, 4096)).errno == 0
 
 
-def test_writing_in_any_way_takes_set_ids_away() -> None:
-    world, (ino, other), _ = opened()
+def test_fallocate_and_copy_range_clear_setuid_and_setgid() -> None:
+    world, (ino, other), _ = world_with_files()
     for op in (e.Fallocate(ino, 0, 0, 10, True), e.CopyRange(other, 0, ino, 0, 10, True)):
         world.do(e.SetAttr(ino, e.SetAttrValid.MODE, 0o6755, 0, 0, 0, 0, 0, 0, ROOT))
         write(world, other, 0, 10, 1) if isinstance(op, e.CopyRange) else None
@@ -472,8 +478,8 @@ def unnamed(world: World, cred: e.Cred = ROOT) -> e.Result:
     return world.do(e.TmpFile(world.root, 0o666, 0o022, cred))
 
 
-def test_a_file_without_a_name_gets_one() -> None:
-    world, _, first = opened()
+def test_a_tmpfile_can_be_linked() -> None:
+    world, _, first = world_with_files()
     before = reads.getattr(world.txn, world.root)
     inode = unnamed(world).inode
     assert inode is not None
@@ -489,9 +495,9 @@ def test_a_file_without_a_name_gets_one() -> None:
     assert invariants.check(world.txn) == []
 
 
-def test_a_file_that_lost_its_name_gets_none() -> None:
-    """Only what never had one: a link races with the removal of the last name, and loses."""
-    world, (ino, _), _ = opened()
+def test_an_unlinked_file_cannot_be_linked_again() -> None:
+    """Only an orphan that never had a name can be linked, so a link that arrives after the last unlink fails."""
+    world, (ino, _), _ = world_with_files()
     assert world.do(e.Unlink(world.root, b"f0", ROOT)).errno == 0
     assert world.do(e.Link(ino, world.root, b"name", ROOT)).errno == errno.ENOENT
     inode = unnamed(world).inode
@@ -501,8 +507,8 @@ def test_a_file_that_lost_its_name_gets_none() -> None:
     assert world.do(e.Link(inode.ino, world.root, b"name", ROOT)).errno == errno.ENOENT
 
 
-def test_a_file_without_a_name_is_reaped_and_gets_none_when_half_gone() -> None:
-    world, _, first = opened()
+def test_a_partially_reaped_tmpfile_cannot_be_linked() -> None:
+    world, _, first = world_with_files()
     inode = unnamed(world).inode
     assert inode is not None
     for n in range(3):
@@ -512,11 +518,11 @@ def test_a_file_without_a_name_is_reaped_and_gets_none_when_half_gone() -> None:
     while world.serve(e.Reap((inode.ino,), 1)).first:
         pass
     assert invariants.check(world.txn) == []
-    assert {one.slice for one in reads.pending_deletions(world.txn)} == {first, first + 1, first + 2}
+    assert {deletion.slice for deletion in reads.pending_deletions(world.txn)} == {first, first + 1, first + 2}
 
 
-def test_a_file_without_a_name_needs_a_directory_that_may_be_written() -> None:
-    world, (ino, _), _ = opened('{"capacity_inodes": 4}')
+def test_a_tmpfile_needs_a_writable_directory_and_a_free_inode() -> None:
+    world, (ino, _), _ = world_with_files('{"capacity_inodes": 4}')
     assert world.do(e.SetAttr(world.root, e.SetAttrValid.MODE, 0o755, 0, 0, 0, 0, 0, 0, ROOT)).errno == 0
     assert unnamed(world, e.Cred(1000, 1000)).errno == errno.EACCES
     assert world.do(e.TmpFile(ino, 0o644, 0, ROOT)).errno == errno.ENOTDIR
@@ -526,7 +532,7 @@ def test_a_file_without_a_name_needs_a_directory_that_may_be_written() -> None:
 
 
 def test_one_operation_handles_a_limited_number_of_extents(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, (ino, sparse), first = opened()
+    world, (ino, sparse), first = world_with_files()
     size = 4 * CHUNK_BYTES
     for n in range(12):  # three in each chunk
         assert write(world, ino, n // 3 * CHUNK_BYTES + n % 3 * 20, 10, first + n).errno == 0

@@ -36,24 +36,24 @@ class Client:
         return self._world.apply(e.Item(self._world.serve(self._open).first, 1, 0, op, ticket=ticket))[0]
 
 
-def kept(world: World) -> list[bytes]:
+def receipt_keys(world: World) -> list[bytes]:
     return [key for key in world.txn.data if key[:1] in (keys.RECEIPT, keys.RECEIPT_GENERATION)]
 
 
 def expire(world: World) -> None:
     while receipts.is_expiry_due(world.txn, world.volume, world.now_ns):
-        before = len(kept(world))
+        before = len(receipt_keys(world))
         assert not world.serve(e.ExpireReceipts(world.volume, 1)).errno
-        assert before - len(kept(world)) <= 2
+        assert before - len(receipt_keys(world)) <= 2
         require_sound(world.txn)
 
 
-def test_a_success_is_the_outcome_of_all_attempts() -> None:
+def test_every_retry_of_a_successful_request_gets_its_receipt() -> None:
     client = Client(World())
-    made = client.mkdir(b"1").inode
-    assert made is not None
+    inode = client.mkdir(b"1").inode
+    assert inode is not None
     assert client.mkdir(b"1").errno == errno.EALREADY
-    assert client.settle(b"1").inode == made
+    assert client.settle(b"1").inode == inode
     assert client.settle(b"1", request=b"another").errno == receipts.REUSED
 
 
@@ -75,20 +75,20 @@ def test_receipts_are_private_to_an_identity() -> None:
     assert mount.mkdir(b"2").errno == mount.settle(b"1").errno == errno.EINVAL
 
 
-def test_tokens_and_names_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receipts_are_limited_per_token_and_per_identity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receipts, "PER_TOKEN_MAX", 1)
     monkeypatch.setattr(receipts, "PER_NAME_MAX", 2)
     world = World()
     token = Client(world, "portal/a")
-    made = token.mkdir(b"1").inode
+    inode = token.mkdir(b"1").inode
     assert token.mkdir(b"2").errno == token.settle(b"2").errno == errno.ENOBUFS
-    assert token.settle(b"1").inode == made
+    assert token.settle(b"1").inode == inode
     assert [Client(world, name).mkdir(b"3").errno for name in ("portal/b", "portal", "other")] == [0, errno.ENOBUFS, 0]
     world.waited_ns += GENERATION_NS
     assert not token.mkdir(b"2").errno
 
 
-def test_the_last_receipt_of_a_generation_lasts_for_another_and_then_nothing_is_left() -> None:
+def test_a_receipt_lasts_at_least_one_generation_and_is_then_deleted() -> None:
     client = Client(world := World())
     client.mkdir(b"first")
     world.waited_ns += GENERATION_NS - 3 * SECOND
@@ -99,7 +99,7 @@ def test_the_last_receipt_of_a_generation_lasts_for_another_and_then_nothing_is_
     assert client.mkdir(b"last").errno == errno.EALREADY
     world.waited_ns += 10 * SECOND
     expire(world)
-    assert not kept(world)
+    assert not receipt_keys(world)
     assert not client.mkdir(b"last").errno
 
 
@@ -114,7 +114,7 @@ def test_a_destroyed_volume_leaves_no_receipts() -> None:
     Client(world := World()).mkdir(b"1")
     while world.serve(e.DestroyVolume(world.volume, 1)).count:
         require_sound(world.txn)
-    assert not kept(world)
+    assert not receipt_keys(world)
 
 
 @pytest.mark.parametrize(

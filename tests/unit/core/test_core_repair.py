@@ -1,4 +1,4 @@
-"""The repair op: all or nothing, and nothing that happened since the state was looked at is undone."""
+"""The repair operation is atomic, and never undoes a change made after the state was scanned."""
 
 from __future__ import annotations
 
@@ -27,55 +27,55 @@ from tests.unit.core.invariant_damage import world as damaged_world
 from tests.unit.core.staged_clone import StagedClone
 
 
-def world() -> World:
+def small_world() -> World:
     """Inode 2 is the root, 3 the directory d, 4 the file d/f."""
-    one = World()
-    one.do(e.MkDir(one.root, b"d", 0o755, 0, ROOT))
-    one.do(e.Create(one.resolve("d"), b"f", 0o644, 0, True, ROOT))
-    return one
+    world = World()
+    world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    world.do(e.Create(world.resolve("d"), b"f", 0o644, 0, True, ROOT))
+    return world
 
 
-def break_nlink(one: World, ino: Ino, nlink: int) -> None:
-    inode = codec.decode_inode(ino, one.txn.data[keys.inode(ino)])
-    one.txn.put(keys.inode(ino), codec.encode_inode(inode._replace(nlink=nlink)))
+def break_nlink(world: World, ino: Ino, nlink: int) -> None:
+    inode = codec.decode_inode(ino, world.txn.data[keys.inode(ino)])
+    world.txn.put(keys.inode(ino), codec.encode_inode(inode._replace(nlink=nlink)))
 
 
-def repairs(one: World) -> list[e.Repair]:
-    found = plan(one.txn)
-    assert not found.left
-    return list(steps(found.changes))
+def repairs(world: World) -> list[e.Repair]:
+    planned = plan(world.txn)
+    assert not planned.left
+    return list(steps(planned.changes))
 
 
-def test_a_repair_comes_too_late_for_what_has_changed() -> None:
-    one = world()
-    break_nlink(one, one.resolve("d/f"), 7)
-    (op,) = repairs(one)
-    one.do(e.SetAttr(one.resolve("d/f"), e.SetAttrValid.MODE, 0o600, 0, 0, 0, 0, 0, 0, ROOT))
-    refused = one.serve(op)  # which looks whether anything was written
+def test_a_repair_of_a_key_changed_since_the_scan_fails_with_estale() -> None:
+    world = small_world()
+    break_nlink(world, world.resolve("d/f"), 7)
+    (op,) = repairs(world)
+    world.do(e.SetAttr(world.resolve("d/f"), e.SetAttrValid.MODE, 0o600, 0, 0, 0, 0, 0, 0, ROOT))
+    refused = world.serve(op)  # `serve` checks that a refusal writes nothing
     assert refused.errno == errno.ESTALE
-    (op,) = repairs(one)
-    assert one.serve(op).count == 1
-    assert invariants.check(one.txn) == []
+    (op,) = repairs(world)
+    assert world.serve(op).count == 1
+    assert invariants.check(world.txn) == []
 
 
-def test_accounts_are_corrected_while_they_move() -> None:
-    one = world()
-    for key in (keys.tree(one.root), keys.owner(one.volume, keys.USER, 0)):
-        account = codec.decode_account(one.txn.data[key])
-        one.txn.put(key, codec.encode_account(account._replace(files=account.files + 10)))
-    ledger = codec.decode_ledger(one.txn.data[keys.ledger(one.volume)])
+def test_account_corrections_preserve_concurrent_changes() -> None:
+    world = small_world()
+    for key in (keys.tree(world.root), keys.owner(world.volume, keys.USER, 0)):
+        account = codec.decode_account(world.txn.data[key])
+        world.txn.put(key, codec.encode_account(account._replace(files=account.files + 10)))
+    ledger = codec.decode_ledger(world.txn.data[keys.ledger(world.volume)])
     wrong = ledger._replace(usage=ledger.usage._replace(inodes=1000))
-    one.txn.put(keys.ledger(one.volume), codec.encode_ledger(wrong))
-    (op,) = repairs(one)
+    world.txn.put(keys.ledger(world.volume), codec.encode_ledger(wrong))
+    (op,) = repairs(world)
     assert (len(op.changes), len(op.corrections)) == (0, 3)
-    # What comes between, also in the same entry, counts.
-    create = e.Create(one.resolve("d"), b"g", 0o644, 0, True, ROOT)
-    one.do(create)
-    made = (e.Create(one.resolve("d"), name, 0o644, 0, True, ROOT) for name in (b"h", b"i"))
-    before, after = (e.Item(one.session, 0, 0, op_) for op_ in made)
-    results = one.apply(before, e.Item(0, 0, 0, op), after)
+    # Changes made since the plan must stay counted, even those in the same entry as the repair.
+    create = e.Create(world.resolve("d"), b"g", 0o644, 0, True, ROOT)
+    world.do(create)
+    creates = (e.Create(world.resolve("d"), name, 0o644, 0, True, ROOT) for name in (b"h", b"i"))
+    before, after = (e.Item(world.session, 0, 0, op_) for op_ in creates)
+    results = world.apply(before, e.Item(0, 0, 0, op), after)
     assert [result.errno for result in results] == [0, 0, 0]
-    assert invariants.check(one.txn) == []
+    assert invariants.check(world.txn) == []
 
 
 @pytest.mark.parametrize(
@@ -88,45 +88,45 @@ def test_accounts_are_corrected_while_they_move() -> None:
         {1: [(1, 10)], 0: [(11, 10_000)]},  # above the counter
     ],
 )
-def test_slice_numbers_are_allocated_once_again(allocations: dict[int, list[tuple[int, int]]]) -> None:
-    one = world()
-    one.open_session()
-    one.do(e.AllocateIds(e.SLICE_IDS, 20))
+def test_a_repair_fixes_overlapping_and_invalid_slice_allocations(allocations: dict[int, list[tuple[int, int]]]) -> None:
+    world = small_world()
+    world.open_session()
+    world.do(e.AllocateIds(e.SLICE_IDS, 20))
     for number, ranges in allocations.items():
-        one.txn.put(keys.slice_allocation(number), codec.encode_ranges(ranges))
-    assert invariants.check(one.txn)
-    for op in repairs(one):
-        assert not one.serve(op).errno
-    assert invariants.check(one.txn) == []
+        world.txn.put(keys.slice_allocation(number), codec.encode_ranges(ranges))
+    assert invariants.check(world.txn)
+    for op in repairs(world):
+        assert not world.serve(op).errno
+    assert invariants.check(world.txn) == []
 
 
-def test_a_correction_below_nothing_is_refused() -> None:
-    one = world()
-    op = e.Repair((), (Correction(keys.ledger(one.volume), 0, -1000, 0),))
-    assert one.serve(op).errno == errno.ESTALE
+def test_a_correction_that_makes_usage_negative_is_refused() -> None:
+    world = small_world()
+    op = e.Repair((), (Correction(keys.ledger(world.volume), 0, -1000, 0),))
+    assert world.serve(op).errno == errno.ESTALE
 
 
-def test_a_lost_counter_does_not_give_the_numbers_of_deleted_slices_again() -> None:
-    one = world()
-    one.open_session()
-    one.do(e.AllocateIds(e.SLICE_IDS, 20))
-    one.txn.delete(keys.NEXT_SLICE)
-    for op in repairs(one):
-        assert not one.serve(op).errno
-    assert one.do(e.AllocateIds(e.SLICE_IDS, 1)).first > APART
+def test_repairing_a_lost_slice_counter_never_reuses_numbers() -> None:
+    world = small_world()
+    world.open_session()
+    world.do(e.AllocateIds(e.SLICE_IDS, 20))
+    world.txn.delete(keys.NEXT_SLICE)
+    for op in repairs(world):
+        assert not world.serve(op).errno
+    assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first > APART
 
 
-def test_a_counter_is_never_lowered() -> None:
-    one = world()
-    held = one.txn.data[keys.NEXT_INO]
-    one.serve(e.Repair((KeyChange(keys.NEXT_INO, digest(held), codec.encode_counter(2)),)))
-    assert one.txn.data[keys.NEXT_INO] == held
-    one.serve(e.Repair((KeyChange(keys.NEXT_INO, b"", codec.encode_counter(99)),)))
-    assert one.txn.data[keys.NEXT_INO] == codec.encode_counter(99)
+def test_a_repair_never_lowers_a_counter() -> None:
+    world = small_world()
+    before = world.txn.data[keys.NEXT_INO]
+    world.serve(e.Repair((KeyChange(keys.NEXT_INO, digest(before), codec.encode_counter(2)),)))
+    assert world.txn.data[keys.NEXT_INO] == before
+    world.serve(e.Repair((KeyChange(keys.NEXT_INO, b"", codec.encode_counter(99)),)))
+    assert world.txn.data[keys.NEXT_INO] == codec.encode_counter(99)
 
 
 CHANGE = KeyChange(keys.orphan(5), b"", codec.MARK)
-FOOLISH = {
+INVALID_REPAIRS = {
     "nothing": e.Repair(()),
     "too much": e.Repair(tuple(CHANGE._replace(key=keys.orphan(n)) for n in range(CHANGES_MAX + 1))),
     "a key twice": e.Repair((CHANGE, CHANGE)),
@@ -139,37 +139,37 @@ FOOLISH = {
 }
 
 
-@pytest.mark.parametrize("name", FOOLISH)
-def test_invalid_operations_do_not_enter_the_log(name: str) -> None:
+@pytest.mark.parametrize("name", INVALID_REPAIRS)
+def test_invalid_repairs_are_rejected_before_they_enter_the_log(name: str) -> None:
     with pytest.raises(FsError) as refused:
-        require_sane(FOOLISH[name])
+        require_sane(INVALID_REPAIRS[name])
     assert refused.value.errno == errno.EINVAL
 
 
-def test_the_log_keeps_a_repair_as_it_is() -> None:
+def test_a_repair_round_trips_through_the_log_format() -> None:
     op = e.Repair((CHANGE, KeyChange(b"x", b"d" * 16, None)), (Correction(b"U", -1, 2, -3),))
     item = raft_pb2.Item()
     log_format.encode_service_op(item, op)
     assert log_format.decode_repair(raft_pb2.Item.FromString(item.SerializeToString()).repair) == op
 
 
-def test_a_large_plan_is_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    one = World()
+def test_a_large_repair_plan_is_split_into_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
     for number in range(50):
-        made = one.inode_of(e.Create(one.root, b"%d" % number, 0o644, 0, True, ROOT))
-        break_nlink(one, made.ino, 3)
+        inode = world.inode_of(e.Create(world.root, b"%d" % number, 0o644, 0, True, ROOT))
+        break_nlink(world, inode.ino, 3)
     monkeypatch.setattr("keelfs.core.repair.steps.CHANGES_MAX", 20)
-    found = repairs(one)
-    assert [len(op.changes) for op in found] == [20, 20, 10]
-    for op in found:
-        assert not one.serve(op).errno
-    assert invariants.check(one.txn) == []
+    repair_ops = repairs(world)
+    assert [len(op.changes) for op in repair_ops] == [20, 20, 10]
+    for op in repair_ops:
+        assert not world.serve(op).errno
+    assert invariants.check(world.txn) == []
 
 
 def test_planned_changes_leave_the_state_alone() -> None:
-    one = world()
-    before = dict(one.txn.data)
-    planned = PlannedChanges(one.txn)
+    world = small_world()
+    before = dict(world.txn.data)
+    planned = PlannedChanges(world.txn)
     planned.put(b"E1", b"a")
     planned.delete(keys.inode(4))
     planned.put(keys.inode(3), b"b")
@@ -178,74 +178,78 @@ def test_planned_changes_leave_the_state_alone() -> None:
     planned.put(b"E0", b"late")
     assert [key for key, _ in scan if len(key) < 9] == [b"E1"], "a scan sees the changes made before its call"
     assert [key for key, _ in planned.scan(keys.INODE)] == [keys.inode(2), keys.inode(3)]
-    assert [(one.key, one.new) for one in planned.changes()] == [(b"E0", b"late"), (b"E1", b"a"), (keys.inode(4), None)]
-    assert one.txn.data == before
-    assert machine.last_time(planned) == machine.last_time(one.txn)
+    assert [(change.key, change.new) for change in planned.changes()] == [
+        (b"E0", b"late"),
+        (b"E1", b"a"),
+        (keys.inode(4), None),
+    ]
+    assert world.txn.data == before
+    assert machine.last_time(planned) == machine.last_time(world.txn)
 
 
 @pytest.mark.parametrize("source", ["d", "d/f"])
 def test_a_repair_leaves_an_unfinished_clone_alone(source: str) -> None:
-    one = world()
-    clone = StagedClone(one, one.resolve(source), one.root, b"copy")
+    world = small_world()
+    clone = StagedClone(world, world.resolve(source), world.root, b"copy")
     clone.grow(1)
-    break_nlink(one, one.resolve("d/f"), 7)
-    for op in repairs(one):
-        assert one.serve(op).errno == 0
-    assert invariants.check(one.txn) == []
+    break_nlink(world, world.resolve("d/f"), 7)
+    for op in repairs(world):
+        assert world.serve(op).errno == 0
+    assert invariants.check(world.txn) == []
     while clone.grow(1) is not None:
         pass
     assert clone.place().errno == 0
-    assert invariants.check(one.txn) == []
+    assert invariants.check(world.txn) == []
 
 
-def test_what_there_is_of_a_clone_with_a_damaged_key_is_in_lost_and_found() -> None:
-    one = world()
-    clone = StagedClone(one, one.resolve("d"), one.root, b"copy")
+def test_a_partial_clone_with_a_damaged_record_is_moved_to_lost_and_found() -> None:
+    world = small_world()
+    clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
     clone.grow(2)
-    one.txn.put(keys.clone(one.session, clone.seq), codec.encode_clone(codec.KeptClone(9, one.resolve("d"), 1, 1)))
-    for op in repairs(one):
-        assert one.serve(op).errno == 0
-    assert invariants.check(one.txn) == []
-    assert reads.readdir(one.txn, one.resolve("lost+found"), 0, 9).entries
+    world.txn.put(keys.clone(world.session, clone.seq), codec.encode_clone(codec.KeptClone(9, world.resolve("d"), 1, 1)))
+    for op in repairs(world):
+        assert world.serve(op).errno == 0
+    assert invariants.check(world.txn) == []
+    assert reads.readdir(world.txn, world.resolve("lost+found"), 0, 9).entries
 
 
-@pytest.mark.parametrize(("number", "which"), [(number, which) for number, row in DAMAGE.items() for which in range(len(row))])
-def test_whatever_breaks_an_invariant_can_be_repaired(number: int, which: int) -> None:
+@pytest.mark.parametrize(("number", "case"), [(number, which) for number, row in DAMAGE.items() for which in range(len(row))])
+def test_every_invariant_violation_is_detected_and_repaired(number: int, case: int) -> None:
     """A new invariant needs a stage in keelfs/core/repair/plan.py."""
-    one = damaged_world()
-    DAMAGE[number][which](one.txn.data)
-    broken = invariants.check(one.txn)
+    world = damaged_world()
+    DAMAGE[number][case](world.txn.data)
+    broken = invariants.check(world.txn)
     assert number in {violation.number for violation in broken}, broken
     assert all(str(violation).startswith(f"I{violation.number}: ") for violation in broken)
-    found = plan(one.txn)
-    assert number in {violation.number for violation in found.found}
-    assert not found.left
-    for op in steps(found.changes):
+    planned = plan(world.txn)
+    assert number in {violation.number for violation in planned.found}
+    assert not planned.left
+    for op in steps(planned.changes):
         require_sane(op)
-        assert not one.serve(op).errno
-    assert invariants.check(one.txn) == []
+        assert not world.serve(op).errno
+    assert invariants.check(world.txn) == []
 
 
 @pytest.mark.parametrize(("uid", "mode"), [(0, 0o755), (7, 0o700)])
 def test_lost_files_avoid_a_lost_and_found_that_a_user_can_enter(uid: int, mode: int) -> None:
-    one = world()
-    one.do(e.MkDir(one.root, b"lost+found", mode, 0, e.Cred(uid, 0, skip_checks=True)))
-    parent, ino = one.resolve("d"), one.resolve("d/f")
-    directory.delete_entry(one.txn, parent, b"f", directory.find_existing(one.txn, parent, b"f").cookie)
-    for op in repairs(one):
-        assert one.serve(op).errno == 0
-    assert one.resolve(f"lost+found.1/#{ino}") == ino
+    world = small_world()
+    world.do(e.MkDir(world.root, b"lost+found", mode, 0, e.Cred(uid, 0, skip_checks=True)))
+    parent, ino = world.resolve("d"), world.resolve("d/f")
+    directory.delete_entry(world.txn, parent, b"f", directory.find_existing(world.txn, parent, b"f").cookie)
+    for op in repairs(world):
+        assert world.serve(op).errno == 0
+    assert world.resolve(f"lost+found.1/#{ino}") == ino
 
 
-def test_lost_acls_and_quotas_are_reported_and_admit_nobody() -> None:
-    one = world()
-    ino = one.resolve("d")
-    one.serve(e.SetQuota(one.volume, e.QUOTA_DIRECTORY, ino, Limits(1 << 20)))
+def test_a_repair_reports_lost_acls_and_quotas_and_restricts_the_mode() -> None:
+    world = small_world()
+    ino = world.resolve("d")
+    world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, ino, Limits(1 << 20)))
     for name in acl.NAMES:
-        one.do(e.SetXattr(ino, name, to_bytes("u::rwx,u:7:---,g::r-x,m::r-x,o::r-x"), 0, ROOT))
-    one.txn.delete(keys.acl(reads.getattr(one.txn, ino).acl))
-    one.txn.delete(keys.tree(ino))
-    assert all(f"the {what} of directory {ino}" in str(plan(one.txn)) for what in ("default ACL", "quota"))
-    for op in repairs(one):
-        assert one.serve(op).errno == 0
-    assert reads.getattr(one.txn, ino).mode & 0o777 == 0o700
+        world.do(e.SetXattr(ino, name, to_bytes("u::rwx,u:7:---,g::r-x,m::r-x,o::r-x"), 0, ROOT))
+    world.txn.delete(keys.acl(reads.getattr(world.txn, ino).acl))
+    world.txn.delete(keys.tree(ino))
+    assert all(f"the {lost} of directory {ino}" in str(plan(world.txn)) for lost in ("default ACL", "quota"))
+    for op in repairs(world):
+        assert world.serve(op).errno == 0
+    assert reads.getattr(world.txn, ino).mode & 0o777 == 0o700

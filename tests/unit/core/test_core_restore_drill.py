@@ -1,7 +1,10 @@
-"""The restore drill: volumes with every combination of settings come back from a dump as they were, whole or one directory of
-them, and can be worked with afterwards: files are made, removed into the trash, taken back, and the trash is emptied.
+"""Restore a volume, or one of its directories, from a dump, with every combination of settings.
 
-`Loader` checks every invariant after every step. With real mounts and stores: tests/system/volume/test_restore_drill.py.
+The copy must equal the original and be usable: the test creates files, moves them to the trash, restores them and empties the
+trash.
+
+`Loader` checks every invariant after every step. tests/system/volume/test_restore_drill.py does the same with real mounts and
+stores.
 """
 
 from __future__ import annotations
@@ -25,65 +28,67 @@ from tests.unit.core.staged_clone import StagedClone
 ALICE = Cred(1000, 1000, skip_checks=True)
 SETTINGS = ("trash", "quotas", "acls", "clones")
 COMBINATIONS = [frozenset(itertools.compress(SETTINGS, bits)) for bits in itertools.product((0, 1), repeat=4)]
-LIST = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
+ACL = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
 
 
 def put(world: World, path: str, size: int = 5000, cred: Cred = ROOT) -> int:
-    """A file of one slice."""
-    above, _, name = path.rpartition("/")
-    made = world.inode_of(e.Create(world.resolve(above), name.encode(), 0o640, 0, True, cred))
+    """Create a file with one slice, and return its inode number."""
+    parent_path, _, name = path.rpartition("/")
+    inode = world.inode_of(e.Create(world.resolve(parent_path), name.encode(), 0o640, 0, True, cred))
     number = world.do(e.AllocateIds(e.SLICE_IDS, 1)).first
     data = b"i" * size if size < 100 else b""
-    assert not world.do(e.CommitSlices(made.ino, (e.NewSlice(0, 0, number, size, 0, size, data),), 0, False)).errno
-    return made.ino
-
-
-def made(world: World, path: str, mode: int = 0o755, cred: Cred = ROOT) -> int:
-    above, _, name = path.rpartition("/")
-    inode = world.inode_of(e.MkDir(world.resolve(above), name.encode(), mode, 0, cred))
+    assert not world.do(e.CommitSlices(inode.ino, (e.NewSlice(0, 0, number, size, 0, size, data),), 0, False)).errno
     return inode.ino
 
 
-def filled(on: frozenset[str]) -> World:
-    """A volume in which each of these settings matters, and /d has some of everything."""
-    world = World(f'{{"trash_days":{2 * ("trash" in on)}}}')
-    made(world, "before")
-    top = made(world, "d", 0o777)
-    if "acls" in on:
+def mkdir(world: World, path: str, mode: int = 0o755, cred: Cred = ROOT) -> int:
+    parent_path, _, name = path.rpartition("/")
+    inode = world.inode_of(e.MkDir(world.resolve(parent_path), name.encode(), mode, 0, cred))
+    return inode.ino
+
+
+def populated_world(enabled: frozenset[str]) -> World:
+    """Return a volume that exercises each enabled setting, with every kind of content below /d."""
+    world = World(f'{{"trash_days":{2 * ("trash" in enabled)}}}')
+    mkdir(world, "before")
+    top = mkdir(world, "d", 0o777)
+    if "acls" in enabled:
         for name in acl.NAMES:
-            assert not world.do(e.SetXattr(top, name, LIST, 0, ROOT)).errno
-    if "quotas" in on:
+            assert not world.do(e.SetXattr(top, name, ACL, 0, ROOT)).errno
+    if "quotas" in enabled:
         for kind, number, limits in (
             (e.QUOTA_DIRECTORY, top, Limits(10 << 20, 40, 4096, 1, 9999999)),
             (e.QUOTA_USER, 1000, Limits(inodes=30)),
             (e.QUOTA_GROUP, 2**32 - 1, Limits(bytes=1 << 30)),
         ):
             assert not world.serve(e.SetQuota(world.volume, kind, number, limits)).errno
-    made(world, "d/sub", cred=ALICE)
-    made(world, "d/sub/deep", cred=ALICE)
+    mkdir(world, "d/sub", cred=ALICE)
+    mkdir(world, "d/sub/deep", cred=ALICE)
     for number, path in enumerate(("d/sub/a", "d/sub/deep/b", "d/c", "before/e")):
         ino = put(world, path, (5, 5000, 70_000)[number % 3], ALICE)
         world.do(e.SetXattr(ino, b"user.k", b"v" * 600 * number, 0, ROOT))
     for source, target in (("d/c", "before/linked"), ("d/c", "d/sub/linked")):
-        above, _, name = target.rpartition("/")
-        assert not world.do(e.Link(world.resolve(source), world.resolve(above), name.encode(), ROOT)).errno
+        parent_path, _, name = target.rpartition("/")
+        assert not world.do(e.Link(world.resolve(source), world.resolve(parent_path), name.encode(), ROOT)).errno
     world.do(e.SymLink(top, b"s", b"sub/a", ROOT))
     assert not world.do(e.SetFlags(Ino(put(world, "d/fixed")), IMMUTABLE, ROOT)).errno
-    if "clones" in on:
+    if "clones" in enabled:
         assert not StagedClone(world, world.resolve("d/sub"), top, b"copy").run(3).errno
-    removed(world)
+    create_and_remove(world)
     return world
 
 
-def removed(world: World) -> None:
-    """As `rm -r` does it, as a whole, and from a directory that goes for good."""
+def create_and_remove(world: World) -> None:
+    """Remove files in three ways: one by one like `rm -r`, as a whole tree, and from a directory that then bypasses
+    the trash.
+    """
     for path in ("before/old", "before/old/er", "d/tree", "gone"):
-        made(world, path, cred=ALICE)
+        mkdir(world, path, cred=ALICE)
     for path in ("top", "before/old/er/f", "before/old/g", "d/tree/h", "gone/i", "d/sub/" + "n" * 240):
         put(world, path, cred=ALICE)
     for path in ("top", "before/old/er/f", "before/old/g", "gone/i", "d/sub/" + "n" * 240):
-        above, _, name = path.rpartition("/")
-        assert not world.do(e.Unlink(world.resolve(above), name.encode(), ROOT)).errno
+        parent_path, _, name = path.rpartition("/")
+        assert not world.do(e.Unlink(world.resolve(parent_path), name.encode(), ROOT)).errno
     assert not world.do(e.RmDir(world.resolve("before/old"), b"er", ROOT)).errno
     assert not world.do(e.RmDir(world.resolve("before"), b"old", ROOT)).errno
     assert not world.do(e.RemoveTree(world.resolve("d"), b"tree", False, ROOT)).errno
@@ -93,28 +98,28 @@ def removed(world: World) -> None:
 
 
 def in_trash(world: World) -> list[tuple[int, bytes, int, int, bytes]]:
-    """Directory there, label, inode, and from where and under which name it was removed."""
-    kept = trash.of_volume(world.txn, world.volume)
-    found = []
-    for hour in reads.readdir(world.txn, kept.ino, 0, 99).entries if kept is not None else ():
+    """Return (directory in the trash, label, inode, original parent, original name) for each entry of the trash."""
+    trash_root = trash.of_volume(world.txn, world.volume)
+    entries = []
+    for hour in reads.readdir(world.txn, trash_root.ino, 0, 99).entries if trash_root is not None else ():
         for owner in reads.readdir(world.txn, hour.dentry.ino, 0, 99).entries:
-            for one in reads.readdir(world.txn, owner.dentry.ino, 0, 99).entries:
-                full = reads.getxattr(world.txn, one.dentry.ino, trash.FULL_NAME) if len(one.name) == 255 else None
-                found.append((owner.dentry.ino, one.name, one.dentry.ino, *trash.origin_of(one.name, full)))
-    return found
+            for entry in reads.readdir(world.txn, owner.dentry.ino, 0, 99).entries:
+                full_name = reads.getxattr(world.txn, entry.dentry.ino, trash.FULL_NAME) if len(entry.name) == 255 else None
+                entries.append((owner.dentry.ino, entry.name, entry.dentry.ino, *trash.origin_of(entry.name, full_name)))
+    return entries
 
 
 def work_on(world: World, below: str, *, has_trash: bool) -> None:
-    """What people do with a volume after it was restored."""
+    """Use a restored volume: create and remove a file, restore from the trash, empty the trash and destroy the volume."""
     put(world, below + "new")
     parent = world.resolve(below)
-    lost = world.do(e.Unlink(parent, b"new", ROOT))
-    assert bool(lost.arrivals) == has_trash
-    for directory, label, ino, origin, name in reversed(in_trash(world)):  # what was removed last comes back first
-        back = e.Rename(directory, label, origin, name, e.RENAME_NOREPLACE, ROOT)
+    unlinked = world.do(e.Unlink(parent, b"new", ROOT))
+    assert bool(unlinked.arrivals) == has_trash
+    for directory, label, ino, origin, name in reversed(in_trash(world)):  # restore in the reverse order of removal
+        restore = e.Rename(directory, label, origin, name, e.RENAME_NOREPLACE, ROOT)
         if origin & trash.GONE:
-            back = e.Rename(directory, label, parent, b"found", 0, ROOT)
-        assert not world.serve(back).errno
+            restore = e.Rename(directory, label, parent, b"found", 0, ROOT)
+        assert not world.serve(restore).errno
         assert reads.getattr(world.txn, ino).nlink
         assert invariants.check(world.txn) == []
     if has_trash:
@@ -129,17 +134,17 @@ def work_on(world: World, below: str, *, has_trash: bool) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("on", COMBINATIONS, ids=lambda on: "+".join(sorted(on)) or "nothing")
+@pytest.mark.parametrize("enabled", COMBINATIONS, ids=lambda on: "+".join(sorted(on)) or "nothing")
 @pytest.mark.parametrize("path", ["", "d"], ids=["volume", "directory"])
-def test_a_restored_dump_is_complete_and_writable(path: str, on: frozenset[str]) -> None:
-    source = filled(on)
-    has_trash = "trash" in on
+def test_a_restored_dump_is_complete_and_writable(path: str, enabled: frozenset[str]) -> None:
+    source = populated_world(enabled)
+    has_trash = "trash" in enabled
     assert len(in_trash(source)) == (8 if has_trash else 0)
-    file, wanted = dumped(source.txn, path=path.encode()), list(facts(source.txn, "vol", path.encode()))
+    file, expected = dumped(source.txn, path=path.encode()), list(facts(source.txn, "vol", path.encode()))
     for target in (DictTxn(), copy_of(source.txn)):  # after a total loss, and beside the original
         loader = Loader(target, file, "copy", source.index)
         loader.load()
-        assert list(facts(target, "copy", has_trash=not path)) == wanted
+        assert list(facts(target, "copy", has_trash=not path)) == expected
         copy = World.in_volume(target, "copy", loader.index)
         assert len(in_trash(copy)) == (8 if has_trash and not path else 0)
         work_on(copy, "" if path else "d/", has_trash=has_trash)

@@ -1,4 +1,4 @@
-"""A run is checked and stored as the single changes that it stands for."""
+"""A run is checked and stored exactly like the equivalent single changes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Scene:
             assert not w.serve(ops.SetQuota(w.volume, kind, number, limits)).errno
         self.ino, self.slice = (w.do(ops.AllocateIds(kind, 99)).first for kind in (ops.INODE_IDS, ops.SLICE_IDS))
         self.pack = self.packed = 0
-        self.named = [(plain, b"taken", False), (plain, b"below", True)]  # and whether it is a directory
+        self.named = [(plain, b"taken", False), (plain, b"below", True)]  # (parent, name, is_dir)
 
     def rarely(self) -> bool:
         return self.rng.random() < 0.015
@@ -85,14 +85,16 @@ class Scene:
         return NewSlice(0, 0, self.pack, 10 if self.rarely() else 1 << 20, off, length, b"", joins, bytes(32))
 
     def step(self, cred: Cred) -> ops.Op:
-        """Mostly one that succeeds after the earlier ones."""
+        """Return a random step, which usually succeeds after the earlier steps."""
         rng = self.rng
         if self.named and rng.random() < 0.4:
             parent, name, is_dir = self.named.pop(rng.randrange(len(self.named)))
             if rng.random() < 0.5:
                 return (ops.RmDir if is_dir != self.rarely() else ops.Unlink)(parent, name, cred)
-            name2 = rng.choice([b"r%d" % rng.randrange(200), *[one[1] for one in self.named if one[::2] == (parent, is_dir)]])
-            self.named = [*[one for one in self.named if one[:2] != (parent, name2)], (parent, name2, is_dir)]
+            name2 = rng.choice(
+                [b"r%d" % rng.randrange(200), *[entry[1] for entry in self.named if entry[::2] == (parent, is_dir)]]
+            )
+            self.named = [*[entry for entry in self.named if entry[:2] != (parent, name2)], (parent, name2, is_dir)]
             return ops.Rename(parent, name, parent, name2, rng.choice([0, 0, 0, 0, 1, 2]), cred)
         parent = rng.choice(self.odd if self.rarely() else self.usual[: rng.choice([1, 99])])
         name = rng.choice([b"taken", b"..", b"a/b", b"", b"x" * 256, b"twice"]) if self.rarely() else b"%d" % rng.randrange(200)
@@ -106,7 +108,9 @@ class Scene:
         if kind != "file":
             link = ops.SymLink(parent, name, b"t" * rng.choice([1, 600]), cred, ino)
             return link if kind == "symlink" else ops.MkNod(parent, name, 0o10644, 0, 0, cred, ino)
-        uid, gid, chmod = (rng.choice(some) if rng.random() < 0.3 else None for some in ([5, 5, 5, 0], [6, 7, 7, 8], MODES))
+        uid, gid, chmod = (
+            rng.choice(choices) if rng.random() < 0.3 else None for choices in ([5, 5, 5, 0], [6, 7, 7, 8], MODES)
+        )
         flags = rng.random() < 0.5, rng.random() < 0.3
         return CreateFile(parent, name, mode, 0o22, cred, ino, -7, 2**62, self.time_ns(), self.data(), uid, gid, chmod, *flags)
 
@@ -120,7 +124,7 @@ class Scene:
 
 
 def singles(run: Run) -> Iterator[tuple[ops.Op, int]]:
-    """Each with its `at_ns`."""
+    """Yield the single changes that are equivalent to `run`, each with its `at_ns`."""
     for op, at_ns in zip(run.steps, run.times_ns, strict=True):
         if not isinstance(op, CreateFile):
             yield op, at_ns
@@ -143,29 +147,32 @@ def run_of(*steps: ops.Op) -> Run:
 
 
 def state(world: World) -> dict[bytes, object]:
-    """Without results, and with ACLs in place of their numbers. Single changes save more entries for a snapshot than it needs,
-    so what it shows stands for those."""
-    txn, found = world.txn, dict[bytes, object]()
+    """Return the state in a comparable form: without stored results, and with ACLs in place of their numbers.
+
+    Single changes save more directory entries for a snapshot than it needs, so the saved entries are replaced by the snapshot's
+    listings.
+    """
+    txn, normalized = world.txn, dict[bytes, object]()
     snapshots = [catalog.by_number(txn, world.volume, number) for number in catalog.numbers(txn, world.volume)]
     for key, value in txn.data.items():
         if key[:1] == keys.INODE:
             inode = codec.decode_inode(keys.number_at(key), value)
-            lists = [number and acl_store.kept(txn, number) for number in (inode.acl, inode.default_acl)]
-            found[key] = inode._replace(acl=0, default_acl=0), lists
-            for one in snapshots if inode.is_dir else ():
-                view = SnapshotView(txn, one)
-                found[b"shown" + key] = [*view.scan(keys.dentries(inode.ino))], [*view.scan(keys.listings(inode.ino))]
+            acls = [number and acl_store.kept(txn, number) for number in (inode.acl, inode.default_acl)]
+            normalized[key] = inode._replace(acl=0, default_acl=0), acls
+            for snapshot in snapshots if inode.is_dir else ():
+                view = SnapshotView(txn, snapshot)
+                normalized[b"shown" + key] = [*view.scan(keys.dentries(inode.ino))], [*view.scan(keys.listings(inode.ino))]
         elif key[:1] in (keys.VERSION, keys.CHANGED) and key[9] in history.ENTRIES:
             continue
         elif key[:1] != keys.ACL and not key.startswith((keys.acl_number(b""), keys.NEXT_ACL, keys.results(world.session))):
-            found[key] = value
+            normalized[key] = value
     for key in (keys.TIME, keys.session_acked(world.session)):
-        del found[key]
-    return found
+        del normalized[key]
+    return normalized
 
 
 @pytest.mark.full
-def test_a_run_does_what_its_single_changes_do(budget: Budget) -> None:
+def test_a_run_is_equivalent_to_its_single_changes(budget: Budget) -> None:
     outcomes, rounds = Counter[int](), 0
     for seed in budget.seeds(*range(80)):  # these reach each of the errors below
         rounds += 1
@@ -175,10 +182,10 @@ def test_a_run_does_what_its_single_changes_do(budget: Budget) -> None:
             twin, before = copy.copy(world), state(world)
             twin.txn = copy.deepcopy(world.txn)
             numbered = enumerate(singles(op), 100 * turn + 1)
-            expected = twin.apply(*[Item(world.session, seq, 0, one, at_ns) for seq, (one, at_ns) in numbered])
+            expected = twin.apply(*[Item(world.session, seq, 0, change, at_ns) for seq, (change, at_ns) in numbered])
             (result,) = world.apply(Item(world.session, 100 * turn + 1, 0, op, world.now_ns))
             outcomes[result.errno] += 1
-            assert bool(result.errno) == any(one.errno for one in expected), (seed, op, result)
+            assert bool(result.errno) == any(single_result.errno for single_result in expected), (seed, op, result)
             assert state(world) == (before if result.errno else state(twin)), (seed, op)
             if result.errno:
                 break
@@ -191,27 +198,27 @@ def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
     world, user = World(), Cred(5, 5, skip_checks=True)
     world.serve(ops.SetQuota(world.volume, ops.QUOTA_USER, 5, Limits(inodes=1)))
     first = world.do(ops.AllocateIds(ops.INODE_IDS, 2)).first
-    kept, given = (file(world.root, b"%d" % n, first + n, cred=user, uid=5 + n) for n in range(2))
-    assert world.do(run_of(kept, given)).errno == errno.EDQUOT
-    assert len(world.do(run_of(given, kept)).parts) == 2
+    own_file, chowned_file = (file(world.root, b"%d" % n, first + n, cred=user, uid=5 + n) for n in range(2))
+    assert world.do(run_of(own_file, chowned_file)).errno == errno.EDQUOT
+    assert len(world.do(run_of(chowned_file, own_file)).parts) == 2
 
 
 @pytest.mark.parametrize(
-    ("offsets", "left"), [([0, 1], [2]), ([0, 1, 2], []), ([1, 0], [2]), ([0, 2], [1]), ([0, 0], None), ([0, 1, 2, 3], None)]
+    ("offsets", "unused"), [([0, 1], [2]), ([0, 1, 2], []), ([1, 0], [2]), ([0, 2], [1]), ([0, 0], None), ([0, 1, 2, 3], None)]
 )
-def test_a_run_uses_up_exactly_its_inode_numbers(offsets: list[int], left: list[int] | None) -> None:
+def test_a_run_uses_up_exactly_its_inode_numbers(offsets: list[int], unused: list[int] | None) -> None:
     world = World()
     first = world.do(ops.AllocateIds(ops.INODE_IDS, 3)).first
     files = [file(world.root, b"%d" % at, first + n) for at, n in enumerate(offsets)]
-    assert world.do(run_of(*files)).errno == (errno.EINVAL if left is None else 0)
+    assert world.do(run_of(*files)).errno == (errno.EINVAL if unused is None else 0)
     allocated = [n for n in range(4) if inode_creation.is_allocated(world.txn, world.session, first + n)]
-    assert allocated == ([0, 1, 2] if left is None else left)
+    assert allocated == ([0, 1, 2] if unused is None else unused)
 
 
 @pytest.mark.parametrize("trash_days", [0, 1])
 @pytest.mark.parametrize("remover", ["rmdir", "rename"])
-def test_a_directory_that_the_run_has_removed_takes_no_more_names(trash_days: int, remover: str) -> None:
-    """The run had found it writable before."""
+def test_a_run_cannot_create_in_a_directory_that_it_has_removed(trash_days: int, remover: str) -> None:
+    """An earlier step of the same run has already found the directory writable."""
     world = World(f'{{"trash_days": {trash_days}}}')
     removed, _ = (world.inode_of(ops.MkDir(world.root, name, 0o755, 0, ROOT)).ino for name in (b"d", b"e"))
     removal = (
@@ -231,16 +238,16 @@ def test_one_users_permission_does_not_carry_over_to_the_next_step() -> None:
         assert world.do(run_of(file(closed, b"a", 0), step)).errno == errno.EACCES
 
 
-def test_a_run_with_many_modes_under_a_long_acl_is_too_much_work() -> None:
+def test_a_run_with_many_modes_under_a_long_acl_fails_with_e2big() -> None:
     world = World('{"acl": true}')
     world.inode_of(ops.SetXattr(world.root, acl.DEFAULT, default_acl(70), 0, ROOT))
     files = [file(world.root, b"%d" % n, 0, mode=n) for n in range(256)]
     assert world.do(run_of(*files)).errno == errno.E2BIG
-    assert len(world.do(run_of(*[replace(one, mode=0) for one in files])).parts) == 256
+    assert len(world.do(run_of(*[replace(create, mode=0) for create in files])).parts) == 256
 
 
 @pytest.mark.full
-def test_a_run_of_removals_deep_in_a_tree_is_too_much_work() -> None:
+def test_a_long_run_of_removals_deep_in_a_tree_fails_with_e2big() -> None:
     world = World()
     deepest = world.root
     for _ in range(600):
@@ -251,7 +258,7 @@ def test_a_run_of_removals_deep_in_a_tree_is_too_much_work() -> None:
     assert not world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names[:50]])).errno
 
 
-def test_files_may_be_written_in_any_order_and_only_those_lose_their_set_id_bits() -> None:
+def test_a_run_accepts_any_pack_order_and_clears_setuid_only_on_written_files() -> None:
     world = World()
     first, pack = (world.do(ops.AllocateIds(kind, 3)).first for kind in (ops.INODE_IDS, ops.SLICE_IDS))
     contents = [None, *(NewSlice(0, 0, pack, 2, off, 1, b"", off > 0, bytes(32)) for off in (1, 0))]

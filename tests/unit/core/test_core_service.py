@@ -29,14 +29,14 @@ TRASH = '{"trash_days":1}'
 def test_a_session_records_its_client_and_returns_its_root() -> None:
     world = World()
     result = world.serve(e.OpenSession(world.volume, world.root, b"secret", "host\udc80", "alice"))
-    found = reads.session(world.txn, result.first)
-    assert found is not None
-    assert (found.client, found.identity, found.opened_index) == ("host?", "alice", world.index)
+    record = reads.session(world.txn, result.first)
+    assert record is not None
+    assert (record.client, record.identity, record.opened_index) == ("host?", "alice", world.index)
     assert result.inode == reads.getattr(world.txn, world.root)
 
 
 @pytest.mark.parametrize(("secret", "client", "number"), [(0, 0, 0), (1, 0, errno.EINVAL), (0, 1, errno.EINVAL)])
-def test_the_texts_of_a_session_are_bounded(secret: int, client: int, number: int) -> None:
+def test_a_sessions_secret_and_client_name_have_a_length_limit(secret: int, client: int, number: int) -> None:
     world = World()
     op = e.OpenSession(world.volume, world.root, bytes(session.TEXT_MAX + secret), "c" * (session.TEXT_MAX + client))
     assert world.serve(op).errno == number
@@ -56,11 +56,11 @@ def test_a_dormant_session_wakes_with_its_results_and_a_closed_one_does_not() ->
     world = World()
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     wake = e.OpenSession(world.volume, world.root, b"", "", wakes=world.session)
-    (made,) = world.apply(item)
+    (first_result,) = world.apply(item)
     world.serve(e.CloseSession(world.session, True, keep=True))
     assert world.apply(item)[0].errno == errno.ESTALE
     assert world.serve(wake) == Result(first=world.session)
-    assert world.apply(item) == [made._replace(again=True)]
+    assert world.apply(item) == [first_result._replace(again=True)]
     world.txn.put(keys.session_acked(world.session), codec.encode_acked(0, world.volume, CLOSING))
     assert world.serve(wake).errno == errno.EAGAIN
     world.serve(e.CloseSession(world.session, True))
@@ -73,13 +73,13 @@ def test_a_second_allocation_of_inode_numbers_keeps_the_first() -> None:
     assert [world.inode_of(e.TmpFile(world.root, 0o600, 0, ROOT, ino)).ino for ino in numbers] == numbers
 
 
-def test_slice_numbers_end_below_those_of_loaded_volumes() -> None:
+def test_allocated_slice_numbers_stay_below_the_range_of_loaded_volumes() -> None:
     world = World()
     world.txn.put(keys.NEXT_SLICE, codec.encode_counter((1 << ORIGIN_SHIFT) - 2))
     assert [world.do(e.AllocateIds(e.SLICE_IDS, count)).errno for count in (3, 2)] == [errno.ENOSPC, 0]
 
 
-def test_reads_are_noted_after_inodes_that_are_skipped() -> None:
+def test_note_reads_skips_missing_noatime_and_foreign_inodes() -> None:
     script = after("create /quiet 0644; create /f 0644")
     script.run("flags /quiet A")
     world = script.world
@@ -126,14 +126,14 @@ def test_slices_from_raises_the_counter_and_is_not_stored() -> None:
     assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first == 5000
 
 
-def test_an_empty_store_lost_removes_the_setting() -> None:
+def test_setting_store_lost_to_an_empty_string_removes_it() -> None:
     world = World()
     assert settings_after(world, store_lost="") == {}
     assert settings_after(world, store_lost="file:///old") == {"store_lost": "file:///old"}
     assert settings_after(world, store_lost="") == {}
 
 
-def test_no_compression_is_stored_only_after_there_was_some() -> None:
+def test_compression_none_is_stored_only_if_compression_was_enabled_before() -> None:
     world = World()
     assert settings_after(world, compression="none") == {}
     settings_after(world, compression="lz4")
@@ -152,14 +152,14 @@ def test_switching_on_the_trash_returns_the_root_with_its_new_entry() -> None:
     assert result == Result(inode=script.inode("/"), arrivals=((script.inode("/"), b".trash"),))
 
 
-def test_a_step_of_destruction_closes_a_limited_number_of_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_destroy_volume_step_closes_a_limited_number_of_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(destroy_volume, "STEP_WORK", 32)  # two sessions without locks or results
     world = World()
     for _ in range(4):
         world.open_session()
-    for left in (3, 1):
+    for remaining in (3, 1):
         assert world.serve(e.DestroyVolume(world.volume, 10)).count == 1
-        assert len(list(reads.sessions(world.txn))) == left
+        assert len(list(reads.sessions(world.txn))) == remaining
 
 
 def test_a_destroyed_volume_leaves_no_quarantine() -> None:
@@ -179,7 +179,7 @@ def test_a_destroyed_volume_leaves_no_quarantine() -> None:
         (Limits(trash_bytes=-1), errno.EINVAL),
     ],
 )
-def test_the_bounds_of_a_quota(limits: Limits, number: int) -> None:
+def test_quota_limits_out_of_range_are_refused(limits: Limits, number: int) -> None:
     world = World()
     assert world.serve(e.SetQuota(world.volume, e.QUOTA_USER, 7, limits)).errno == number
 
@@ -195,7 +195,7 @@ def test_a_quota_is_set_only_on_a_live_directory_of_the_volume() -> None:
     assert world.serve(op).errno == errno.ENOENT
 
 
-def test_a_correction_starts_the_grace_of_a_soft_limit_once_and_leaves_nothing_negative() -> None:
+def test_usage_correction_starts_the_quota_grace_once_and_refuses_negative_usage() -> None:
     world = after("quota / soft_inodes=2 grace_s=9").world
 
     def since_after(files: int, dirs: int) -> int:
@@ -210,8 +210,8 @@ def test_a_correction_starts_the_grace_of_a_soft_limit_once_and_leaves_nothing_n
     assert world.serve(e.Repair((), (Correction(keys.tree(99), 1, 0, 0),))).errno == errno.ESTALE
 
 
-def test_a_soft_limit_that_is_removed_and_set_again_has_a_new_grace() -> None:
-    """A node must not remember more than the state holds, or one that has restarted in between would come to another state."""
+def test_removing_and_setting_a_soft_limit_restarts_its_grace_time() -> None:
+    """A node must not rely on memory outside the state, or it would diverge from a node that restarted in between."""
     world = after("mkdir /a 0755; mkdir /b 0755").world
     soft = Limits(soft_inodes=1, grace_s=9)
     for limits in (soft, None, soft):
@@ -222,7 +222,7 @@ def test_a_soft_limit_that_is_removed_and_set_again_has_a_new_grace() -> None:
 # --- background work ---
 
 
-def test_a_step_needs_a_volume_and_a_limit() -> None:
+def test_background_steps_refuse_an_unknown_volume_or_a_zero_limit() -> None:
     world = World()
     for volume in (99, 1 << 32):
         assert world.serve(e.Sweep(volume, 1, (), 0)).errno == errno.ENOENT
@@ -230,7 +230,7 @@ def test_a_step_needs_a_volume_and_a_limit() -> None:
     assert world.serve(e.Reap((), 0)).errno == errno.EINVAL
 
 
-def test_reap_skips_what_is_no_orphan_and_counts_what_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reap_skips_non_orphans_and_counts_the_deferred_orphans(monkeypatch: pytest.MonkeyPatch) -> None:
     script = after("create /f 0644; allocate slices 4")
     world = script.world
     orphans = [world.inode_of(e.TmpFile(world.root, 0o600, 0, ROOT)).ino for _ in range(4)]
@@ -252,7 +252,7 @@ def test_an_eviction_reports_its_slices_entries_and_open_files() -> None:
     assert [inode.ino for inode, _ in result.survivors] == [victims[1]]
 
 
-def test_a_removal_after_an_eviction_in_the_same_entry_gets_a_new_directory() -> None:
+def test_unlink_after_an_eviction_in_the_same_entry_gets_a_new_trash_directory() -> None:
     world = after("create /a 0644; create /b 0644", TRASH).world
     evict = e.Sweep(world.volume, 100, (), 1 << 62, victims=(world.resolve("/a"),))
     items = [Item(0, 0, 0, op) for op in (e.Unlink(world.root, b"a", ROOT), evict, e.Unlink(world.root, b"b", ROOT))]
@@ -271,7 +271,7 @@ def test_a_session_is_closed_even_if_its_locks_are_damaged() -> None:
     assert reads.session(world.txn, world.session) is None
 
 
-def test_a_sweep_reports_the_hour_that_expired() -> None:
+def test_a_sweep_reports_the_expired_hour_directory_of_the_trash() -> None:
     world = after("create /f 0644; unlink /f; wait 200000", TRASH).world
     assert [name for _, name in world.serve(e.Sweep(world.volume, 10, (), 1 << 62)).arrivals] == [b"1970-01-01-00"]
 
@@ -279,7 +279,7 @@ def test_a_sweep_reports_the_hour_that_expired() -> None:
 # --- clones ---
 
 
-def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
+def test_a_clone_step_that_conflicts_with_the_partial_copy_is_refused() -> None:
     script = after("mkdir /d 0755; create /d/f 0644")
     world = script.world
     top, file = StagedClone(world, script.ino("/d"), world.root, b"copy").pieces
@@ -318,7 +318,7 @@ def test_a_clone_fails_if_a_slice_was_freed_meanwhile(write: str) -> None:
     assert invariants.check(script.world.txn) == []
 
 
-def test_a_copy_gets_no_name_in_another_volume() -> None:
+def test_a_clone_staged_in_another_volume_fails_with_exdev() -> None:
     script = after("create /f 0644")
     world = script.world
     (piece,) = StagedClone(world, script.ino("/f"), world.root, b"copy").pieces
@@ -327,7 +327,7 @@ def test_a_copy_gets_no_name_in_another_volume() -> None:
     assert world.send(e.Clone(script.ino("/f"), world.root, b"copy", ROOT)).errno == errno.EXDEV
 
 
-def test_a_copy_has_its_own_birth_and_version() -> None:
+def test_a_clone_has_its_own_birth_time_and_version() -> None:
     script = after("create /f 0644")
     staged = StagedClone(script.world, script.ino("/f"), script.world.root, b"copy")
     staged.grow(1)
@@ -336,7 +336,7 @@ def test_a_copy_has_its_own_birth_and_version() -> None:
     assert (script.inode("/copy").btime_ns, script.inode("/copy").version) == (born_ns, script.world.index)
 
 
-def test_a_copy_of_a_directory_needs_a_link_and_room_below_its_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_directory_clone_respects_the_link_and_depth_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     script = after("mkdir /d 0755; mkdir /e 0755")
     monkeypatch.setattr(clone, "LINK_MAX", 4)
     assert script.run("clone /d /copy") == "EMLINK"

@@ -1,4 +1,4 @@
-"""A diff equals the comparison of full copies, lists only what it must, and tells a tenant nothing of hidden directories."""
+"""A snapshot diff equals a comparison of full copies, lists no unneeded directory, and reveals no hidden one to a tenant."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.unit.core.snapshot_run import Copy, Run, copy_of
 
 
 @dataclass
-class Direct:
-    """Stands for Snapshots and its session. A snapshot's name is its number. Each page of changes is followed by a Sweep."""
+class FakeSnapshots:
+    """A fake of `Snapshots` and its session. Snapshots are named by number, and a Sweep follows each page of changes."""
 
     world: World
     ino: int
@@ -38,12 +38,12 @@ class Direct:
     listed: int = 0
 
     @property
-    def meta(self) -> Direct:
+    def meta(self) -> FakeSnapshots:
         return self
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
-        one = catalog.known(self.world.txn, self.world.volume, int(name))
-        return pb.SnapshotInfo(number=one.number, root=namespace.root_of(one))
+        snapshot = catalog.known(self.world.txn, self.world.volume, int(name))
+        return pb.SnapshotInfo(number=snapshot.number, root=namespace.root_of(snapshot))
 
     async def read(self, request: pb.Request) -> pb.Response:
         txn, response = WithSnapshots(self.world.txn), pb.Response()
@@ -55,28 +55,30 @@ class Direct:
         else:
             self.listed += not request.readdir.after
             _, entries, response.eof = reads.readdir(txn, request.readdir.ino, request.readdir.after, 3)
-            for one in entries:
-                response.entries.add(name=one.name, cookie=one.cookie, ino=reads.lookup(txn, request.readdir.ino, one.name).ino)
+            for entry in entries:
+                response.entries.add(
+                    name=entry.name, cookie=entry.cookie, ino=reads.lookup(txn, request.readdir.ino, entry.name).ino
+                )
         return response
 
     async def diff(self, old: int, new: int = 0) -> list[DiffEntry]:
         return await diff(cast("Any", self), b"%d" % old, b"%d" % new if new else None)
 
 
-def compared(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
-    found = []
+def expected_diff(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
+    changes = []
     for path in old.keys() | new.keys():
         name, sides = path[1:].decode() or ".", {"removed": old.get(path), "added": new.get(path)}
-        there = {change: one[0] for change, one in sides.items() if one}
-        if len(there) == 1 or len({stat.S_IFMT(one.mode) for one in there.values()}) == 2:
-            found += [(name, change, one.is_dir) for change, one in there.items()]
-        elif len({(one.ino, one.version) for one in there.values()}) == 2:
-            found.append((name, "modified", there["added"].is_dir))
-    return sorted(found)
+        inodes = {change: side[0] for change, side in sides.items() if side}
+        if len(inodes) == 1 or len({stat.S_IFMT(inode.mode) for inode in inodes.values()}) == 2:
+            changes += [(name, change, inode.is_dir) for change, inode in inodes.items()]
+        elif len({(inode.ino, inode.version) for inode in inodes.values()}) == 2:
+            changes.append((name, "modified", inodes["added"].is_dir))
+    return sorted(changes)
 
 
 async def require_exact(seed: int, steps: int) -> int:
-    """Returns how many changes the diffs have found."""
+    """Check the diffs of a random history against full copies, and return the number of changes in them."""
     run, count = Run(seed), 0
     world = run.world
     for step in range(1, steps + 1):
@@ -86,21 +88,30 @@ async def require_exact(seed: int, steps: int) -> int:
             run.follow(op, world.do(op))
         if step % 50:
             continue
-        known = [catalog.known(world.txn, world.volume, number) for number, copy in run.copies.items() if copy]
-        shown = [one for one in known if one.scope is Scope.USER]
-        if len(shown) > 2:  # its notes move while the pages are read
-            delete = e.DeleteSnapshot(world.volume, shown.pop(run.random.randrange(1, len(shown))).number, ROOT)
+        snapshots = [catalog.known(world.txn, world.volume, number) for number, copy in run.copies.items() if copy]
+        visible = [snapshot for snapshot in snapshots if snapshot.scope is Scope.USER]
+        if len(visible) > 2:  # the deleted snapshot's change notes move while the pages are read
+            delete = e.DeleteSnapshot(world.volume, visible.pop(run.random.randrange(1, len(visible))).number, ROOT)
             run.follow(delete, world.do(delete))
-        for one in shown:
-            other = run.random.choice([two for two in shown if two.directory == one.directory])
-            found = await Direct(world, 0).diff(one.number, other.number)
-            assert sorted(found) == compared(run.copies[one.number], run.copies[other.number]), (seed, step, one, other)
-            if world.txn.get(keys.tree(one.directory)) is not None:
-                live = await Direct(world, one.directory).diff(one.number)
+        for snapshot in visible:
+            other = run.random.choice([candidate for candidate in visible if candidate.directory == snapshot.directory])
+            changes = await FakeSnapshots(world, 0).diff(snapshot.number, other.number)
+            assert sorted(changes) == expected_diff(run.copies[snapshot.number], run.copies[other.number]), (
+                seed,
+                step,
+                snapshot,
+                other,
+            )
+            if world.txn.get(keys.tree(snapshot.directory)) is not None:
+                live = await FakeSnapshots(world, snapshot.directory).diff(snapshot.number)
                 # A Sweep of the diff may have removed `.trash`, or the directory itself.
-                now = {} if world.txn.get(keys.tree(one.directory)) is None else copy_of(world.txn, one.directory, TRASH)
-                assert sorted(live) == compared(run.copies[one.number], now), (seed, step, one)
-            count += len(found)
+                now = (
+                    {}
+                    if world.txn.get(keys.tree(snapshot.directory)) is None
+                    else copy_of(world.txn, snapshot.directory, TRASH)
+                )
+                assert sorted(live) == expected_diff(run.copies[snapshot.number], now), (seed, step, snapshot)
+            count += len(changes)
     return count
 
 
@@ -120,7 +131,7 @@ def mkdir(world: World, parent: int, name: bytes, mode: int = 0o755) -> Ino:
     return reads.lookup(world.txn, parent, name).ino
 
 
-async def test_only_the_ways_to_changes_are_listed_and_a_tenant_learns_only_its_own() -> None:
+async def test_a_diff_lists_only_paths_to_changes_and_hides_private_ones_from_tenants() -> None:
     world = World('{"trash_days": 0}')
     public, secret = mkdir(world, world.root, b"public"), mkdir(world, world.root, b"secret", 0o700)
     mkdir(world, mkdir(world, world.root, b"quiet"), b"below")
@@ -129,14 +140,14 @@ async def test_only_the_ways_to_changes_are_listed_and_a_tenant_learns_only_its_
     world.do(e.Link(file, secret, b"g", ROOT))
     first, second = [world.do(e.CreateSnapshot(world.root, name, ROOT)).first for name in (b"1", b"2")]
     world.do(e.SetXattr(file, b"user.a", b"1", 0, ROOT))
-    world.do(e.DeleteSnapshot(world.volume, second, ROOT))  # it still has the only notes
+    world.do(e.DeleteSnapshot(world.volume, second, ROOT))  # the deleted snapshot still has the only change notes
 
     grant, page = Grant("eve", Role.MOUNT, users=(7,), groups=(7,)), pb.Response()
-    shown = WithSnapshots(world.txn)
-    guard = Guard(shown, grant, Subtree(shown, grant, reads.getattr(shown, world.root)), 1, lambda *_: False, b"")
-    snapshot_changes.page(shown, guard, pb.ListChanged(ino=namespace.number_in(catalog.slot_of(first), world.root)), page)
+    view = WithSnapshots(world.txn)
+    guard = Guard(view, grant, Subtree(view, grant, reads.getattr(view, world.root)), 1, lambda *_: False, b"")
+    snapshot_changes.page(view, guard, pb.ListChanged(ino=namespace.number_in(catalog.slot_of(first), world.root)), page)
     assert (set(page.changed), page.eof) == ({world.root, public}, True)
 
-    direct = Direct(world, world.root)
-    assert [one.path for one in await direct.diff(first)] == ["public/f", "secret/g"]
-    assert direct.listed == 2 * 3
+    snapshots = FakeSnapshots(world, world.root)
+    assert [change.path for change in await snapshots.diff(first)] == ["public/f", "secret/g"]
+    assert snapshots.listed == 2 * 3

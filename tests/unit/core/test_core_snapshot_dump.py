@@ -1,4 +1,4 @@
-"""The dump of a snapshot moves on to newer states as it goes, and its contents do not show that."""
+"""The dump of a snapshot switches to newer checkpoints while it runs, which must not affect its contents."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def dump_during_changes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.budget(full_s=10)
-def test_a_dump_is_the_same_whatever_happens_meanwhile(
+def test_a_snapshot_dump_is_unaffected_by_concurrent_changes(
     budget: Budget, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for seed in budget.seeds():

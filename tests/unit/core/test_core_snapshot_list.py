@@ -1,4 +1,4 @@
-"""The list of snapshots: what deleting each frees, its pages, and snapshots whose directory is gone."""
+"""Listing snapshots: the space that deleting each would free, pagination, and snapshots whose directory is gone."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.core.core_world import World
 
 
-def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
-    found, page = list[pb.SnapshotInfo](), pb.Response()
+def listed(world: World, request: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
+    snapshots, page = list[pb.SnapshotInfo](), pb.Response()
     while not page.eof:
-        asked.after, page = page.next_after, pb.Response()
-        snapshot_list.page(world.txn, None, asked, page)
-        found += page.snapshots
-    return [(one.name, one.frees, bool(one.frees_next)) for one in found]
+        request.after, page = page.next_after, pb.Response()
+        snapshot_list.page(world.txn, None, request, page)
+        snapshots += page.snapshots
+    return [(snapshot.name, snapshot.frees, bool(snapshot.frees_next)) for snapshot in snapshots]
 
 
-def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_snapshot_list_counts_only_unshared_bytes_as_freeable(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World('{"trash_days": 0}')
     world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     top = reads.lookup(world.txn, world.root, b"d").ino
@@ -71,17 +71,17 @@ def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory(recursive
             world.do(e.RmDir(top, b"d", ROOT))
     own = reads.lookup(world.txn, world.root, b"a")
 
-    def seen(users: tuple[int, ...]) -> list[bytes]:
+    def visible_to(users: tuple[int, ...]) -> list[bytes]:
         grant, page = Grant("eve", Role.MOUNT, path=b"a", users=users, groups=users), pb.Response()
-        guard = Guard(shown := WithSnapshots(world.txn), grant, Subtree(shown, grant, own), 1, lambda *_: False, b"")
+        guard = Guard(view := WithSnapshots(world.txn), grant, Subtree(view, grant, own), 1, lambda *_: False, b"")
         snapshot_list.page(world.txn, guard, pb.ListSnapshots(ino=own.ino, displaced=b"/", recursive=recursive), page)
-        return [one.name for one in page.snapshots]
+        return [snapshot.name for snapshot in page.snapshots]
 
-    assert seen(()) == [b"a"]
-    assert seen((7,)) == []
+    assert visible_to(()) == [b"a"]
+    assert visible_to((7,)) == []
 
 
-async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_freeable_bytes_are_summed_across_pages_including_shared_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World('{"trash_days": 0}')
     first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
     for number, name in enumerate((b"alone", b"shared", b"needed")):
@@ -95,7 +95,7 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
     for name in (b"alone", b"shared", b"shared2", b"needed"):
         world.do(e.SetAttr(reads.lookup(world.txn, world.root, name).ino, e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
 
-    class Served:
+    class FakeSession:
         root = world.root
 
         async def read(self, request: pb.Request) -> pb.Response:
@@ -106,5 +106,8 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
         change = read
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
-    at = Snapshots(Served(), pb.Cred(skip_checks=True), b"/", world.root)
-    assert [(one.frees, one.frees_more) for one in (*await at.all(), *await at.all(1))] == [(300, False), (100, True)]
+    snapshots = Snapshots(FakeSession(), pb.Cred(skip_checks=True), b"/", world.root)
+    assert [(snapshot.frees, snapshot.frees_more) for snapshot in (*await snapshots.all(), *await snapshots.all(1))] == [
+        (300, False),
+        (100, True),
+    ]

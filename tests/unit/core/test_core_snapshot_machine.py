@@ -1,5 +1,7 @@
-"""Random operations between the creation and deletion of snapshots of nested directories. Each snapshot must equal a full copy
-of its moment, keep nothing else, and leave nothing behind."""
+"""Run random operations while snapshots of nested directories are created and deleted.
+
+Each snapshot must equal a full copy taken at its creation, keep nothing else, and leave nothing behind when it is deleted.
+"""
 
 from __future__ import annotations
 
@@ -26,28 +28,28 @@ from tests.kit.core.core_world import SECOND
 from tests.unit.core.dump_and_load import Loader, dumped
 from tests.unit.core.snapshot_run import Run, walk
 
-OF_SNAPSHOTS = b"awnjiyvx"
-#: These change no key of a volume. A mirror's record only wraps other operations.
-OF_CLUSTER = {
+SNAPSHOT_PREFIXES = b"awnjiyvx"
+#: Operations that change no key of a volume. A mirror's record only wraps other operations.
+CLUSTER_OPS = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore, e.MirrorSource),
     *(e.SetClaims, e.Settle, e.ExpireReceipts),  # snapshots keep none of their keys
     *(e.Fence, e.AddGrant, e.RevokeGrant, e.RevokeToken, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
     *(e.SetBackups, e.NoteRehearsal),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)
 }
-#: Operations that build on each other. It gets the result of each, and other operations come in between.
+#: A generator of dependent operations, which receives the result of each. Other operations are interleaved with them.
 Job = Generator[e.Op, Result, None]
 
 
 def clone(run: Run) -> Job:
-    """Copies from a snapshot, as the leader does, and sometimes gives up."""
-    world, draw = run.world, run.random
+    """Clone from a snapshot, as the leader does, and sometimes abort the clone."""
+    world, rng = run.world, run.random
     number = (yield e.CreateSnapshot(world.root, b"clone%d" % world.index, ROOT, scope=Scope.TASK)).first
     if (yield e.HoldSnapshot(world.volume, number, "clone", False, ROOT)).errno:
         return
     view = SnapshotView(world.txn, catalog.known(world.txn, world.volume, number))
-    tops = [one for _, one in walk(view, reads.getattr(view, world.root), inode_flags.TRASH)]
-    top = draw.choice([one for one in tops if one.allocated or one.nlink > 1])
+    tops = [inode for _, inode in walk(view, reads.getattr(view, world.root), inode_flags.TRASH)]
+    top = rng.choice([inode for inode in tops if inode.allocated or inode.nlink > 1])
     pieces, used = list(clone_walk.pieces(view, top, ROOT))[:12], 0
     world.seq += 1
     for at in range(0, len(pieces), 3):
@@ -55,7 +57,7 @@ def clone(run: Run) -> Job:
         if grown.errno:  # random operations reach the copy too
             break
         used = grown.count
-    if draw.random() < 0.8:
+    if rng.random() < 0.8:
         yield e.Clone(top.ino, *run.place(), ROOT)
     yield e.DropClone(world.session, world.seq)
     yield e.HoldSnapshot(world.volume, number, "clone", True, ROOT)
@@ -64,8 +66,8 @@ def clone(run: Run) -> Job:
 
 def mount(run: Run) -> Job:
     world = run.world
-    known = [catalog.known(world.txn, world.volume, number) for number in run.copies]
-    opened = yield e.OpenSession(world.volume, run.random.choice([*map(namespace.root_of, known), world.root]), b"", "")
+    snapshots = [catalog.known(world.txn, world.volume, number) for number in run.copies]
+    opened = yield e.OpenSession(world.volume, run.random.choice([*map(namespace.root_of, snapshots), world.root]), b"", "")
     yield e.CloseSession(opened.first, False)
 
 
@@ -94,20 +96,20 @@ def finished_files(run: Run) -> Job:
 
 
 def purge(run: Run) -> Job:
-    """Removes some old entries, as a pass of a policy does."""
+    """Remove some old entries, as a policy pass does."""
     world, policy = run.world, rules.parse("remove unmodified=1d")
     yield e.SetVolume(world.volume, '{"trash_days": 1}')
     world.waited_ns += 2 * 86_400 * SECOND
     yield e.SetPolicy(world.root, policy.text)
     cutoffs = clock.cutoffs(world.txn, world.volume, world.now_ns, world.now_ns)
-    found = due.due(world.txn, reads.getattr(world.txn, world.root), policy, cutoffs, ())
-    proposals = [expire.proposal(policy, one) for one in found if one is not None][:3]
+    candidates = due.due(world.txn, reads.getattr(world.txn, world.root), policy, cutoffs, ())
+    proposals = [expire.proposal(policy, candidate) for candidate in candidates if candidate is not None][:3]
     while proposals:
         yield proposals.pop()
 
 
 def other_volume(run: Run) -> Job:
-    """An empty one, or one that is loaded from a dump."""
+    """Create a second volume, either empty or loaded from a dump, and destroy it."""
     if run.random.random() < 0.5:
         volume = (yield e.CreateVolume("other", "{}", 0, 0, 0o755)).first
     else:
@@ -141,45 +143,47 @@ class Jobs:
 
 def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
     print("seed", seed)
-    one = Run(seed)
-    jobs, world = Jobs(one), one.world
+    simulation = Run(seed)
+    jobs, world = Jobs(simulation), simulation.world
     for count in range(1, steps + 1):
         jobs.step()
         if count % 10 == 0:
-            one.compare()
+            simulation.compare()
         if count % (50 if steps <= 200 else 5) == 0:
             assert invariants.check(world.txn) == []
-            one.require_each_slice_used_or_queued()
+            simulation.require_each_slice_used_or_queued()
     while jobs.running:
         jobs.step(may_start=False)
-    one.sweep()
-    one.compare()
-    one.require_diff_finds_changes()
-    one.require_repair_keeps_all()
+    simulation.sweep()
+    simulation.compare()
+    simulation.require_diff_finds_changes()
+    simulation.require_repair_keeps_all()
     if is_exact:
-        one.require_nothing_else_kept()
-    if seed % 4:  # otherwise they end with the volume
-        for number in one.random.sample(sorted(one.copies), len(one.copies)):
-            assert not one.apply(e.DeleteSnapshot(world.volume, number, ROOT))[0].errno
-            one.sweep()
-            one.compare()
-        assert not [key for key in world.txn.data if key[0] in OF_SNAPSHOTS]
+        simulation.require_nothing_else_kept()
+    if seed % 4:  # otherwise the snapshots are destroyed with the volume
+        for number in simulation.random.sample(sorted(simulation.copies), len(simulation.copies)):
+            assert not simulation.apply(e.DeleteSnapshot(world.volume, number, ROOT))[0].errno
+            simulation.sweep()
+            simulation.compare()
+        assert not [key for key in world.txn.data if key[0] in SNAPSHOT_PREFIXES]
         assert invariants.check(world.txn) == []
-        one.require_each_slice_used_or_queued()
-    while one.apply(e.DestroyVolume(world.volume, 20))[0].count:
+        simulation.require_each_slice_used_or_queued()
+    while simulation.apply(e.DestroyVolume(world.volume, 20))[0].count:
         pass
-    one.require_each_slice_used_or_queued()
+    simulation.require_each_slice_used_or_queued()
     queued = tuple(keys.number_at(key) for key, _ in world.txn.scan(keys.DELETE_QUEUE))
-    one.apply(e.FinishDeletes(queued))  # a slice keeps its storage class until its objects are gone
+    simulation.apply(e.FinishDeletes(queued))  # a slice keeps its storage class until its objects are gone
     assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META}
-    return one.done
+    return simulation.done
 
 
 @pytest.mark.full
-def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> None:
+def test_every_operation_leaves_snapshots_unchanged() -> None:
     """The seeds are fixed, because together they must reach every operation."""
-    done = sum([run(seed, 200) for seed in range(4)], Counter[type]())
-    assert machine.OPS.keys() - done.keys() == OF_CLUSTER, "these never succeeded; add new operations to Run.change or to Jobs"
+    succeeded = sum([run(seed, 200) for seed in range(4)], Counter[type]())
+    assert machine.OPS.keys() - succeeded.keys() == CLUSTER_OPS, (
+        "these never succeeded; add new operations to Run.change or to Jobs"
+    )
 
 
 @pytest.mark.parametrize(
@@ -195,7 +199,7 @@ def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monke
 def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(
     budget: Budget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only a file with names in thousands of directories gives Recharge any work. Here two are enough."""
+    """Normally Recharge has work only for a file with links in thousands of directories. The patch lowers that to two."""
     climb = ancestors.climb
     monkeypatch.setattr(ancestors, "climb", lambda starts, parent_of, *reach: climb(starts, parent_of, *reach or [1]))
     for seed in budget.seeds():
@@ -204,6 +208,6 @@ def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=45)
-def test_each_snapshot_equals_a_copy_of_its_moment_in_random_histories(budget: Budget) -> None:
+def test_snapshots_equal_full_copies_in_random_histories(budget: Budget) -> None:
     for seed in budget.seeds():
         run(seed, 500)

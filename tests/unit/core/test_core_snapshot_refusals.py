@@ -1,4 +1,4 @@
-"""What the core refuses: names, numbers and holds of snapshots, and writes beyond a quota that snapshots have filled."""
+"""The core's limits on the names, count and holds of snapshots, and on writes beyond a quota that snapshots have filled."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.metaserver.replica import quota_accounts
 from tests.kit.core.core_world import World
 
 
-def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_snapshot_creates_holds_and_deletes_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "DIRECTORY_MAX", 1)
     monkeypatch.setattr(snapshot, "HOLDS_MAX", 1)
     world = World("{}")
@@ -33,7 +33,7 @@ def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) ->
     assert [world.serve(op).errno for op, _ in refused] == [code for _, code in refused]
 
 
-def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
+def test_snapshot_data_counts_against_a_quota_until_the_snapshots_are_deleted() -> None:
     world, size = World("{}"), 1 << 20
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     file = world.inode_of(e.Create(top.ino, b"f", 0o644, 0, True, ROOT))
@@ -55,10 +55,10 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     more = e.CommitSlices(file.ino, (e.NewSlice(1, 0, first + 50, size, 0, size, b""),), 0, False)
     (refused,) = world.apply(e.Item(world.session, 0, 0, more))
     assert refused.errno == errno.EDQUOT
-    assert all(f"snapshots and removed open files keep {8 * size} bytes" in one.detail for one in (refused, created))
+    assert all(f"snapshots and removed open files keep {8 * size} bytes" in result.detail for result in (refused, created))
     volume = reads.volume(world.txn, world.volume)
-    told = quota_accounts.described(world.txn, volume, quota_accounts.account(world.txn, volume, 0, top.ino), 0, b"")
-    assert (told.kept_bytes, told.kept_bytes_charged) == (8 * size, 4 * size)
+    report = quota_accounts.described(world.txn, volume, quota_accounts.account(world.txn, volume, 0, top.ino), 0, b"")
+    assert (report.kept_bytes, report.kept_bytes_charged) == (8 * size, 4 * size)
     for number in numbers:
         world.do(e.DeleteSnapshot(world.volume, number, ROOT))
     while sweep.has_work(world.txn, world.volume, world.now_ns):
@@ -66,7 +66,7 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     assert not world.apply(e.Item(world.session, 0, 0, more))[0].errno
 
 
-def test_a_capacity_bounds_what_snapshots_keep() -> None:
+def test_volume_capacity_limits_snapshot_data() -> None:
     size = 1 << 20
     world = World(f'{{"capacity_bytes": {2 * size}}}')
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
@@ -75,7 +75,7 @@ def test_a_capacity_bounds_what_snapshots_keep() -> None:
     for turn in range(5):
         world.do(e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False))
         created.append(world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT)))
-    assert [one.errno for one in created] == [0] * 3 + [errno.EDQUOT] * 2
+    assert [result.errno for result in created] == [0] * 3 + [errno.EDQUOT] * 2
     assert invariants.check(world.txn) == []
     world.do(e.DeleteSnapshot(world.volume, created[0].first, ROOT))
     while sweep.has_work(world.txn, world.volume, world.now_ns):
@@ -96,7 +96,7 @@ def test_steps_of_removal_are_smaller_while_they_save_for_a_snapshot(monkeypatch
     assert world.serve(e.Sweep(world.volume, 20, (), 1 << 62)).count == 4
 
 
-def test_a_snapshot_can_be_deleted_if_its_own_entry_has_deleted_its_directory() -> None:
+def test_a_snapshot_is_deletable_if_its_directory_was_reaped_in_the_same_entry() -> None:
     world = World("{}")
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
     ops = e.CreateSnapshot(top, b"a", ROOT), e.RmDir(world.root, b"d", ROOT), e.Reap((top,), 1)

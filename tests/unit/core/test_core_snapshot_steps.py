@@ -16,11 +16,11 @@ from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.replica import stepwise
 from tests.kit.state_in_memory import MemoryStore
 
-SIZE = 120  # levels, and chunks
+SIZE = 120  # the number of directory levels, and of chunks
 
 
-class Counting(MemoryStore):
-    """Counts the searches, and the writes of saved versions. An operation itself makes few of either."""
+class CountingStore(MemoryStore):
+    """Counts scans and writes of saved versions. The operation itself causes few of either."""
 
     work = 0
 
@@ -33,14 +33,14 @@ class Counting(MemoryStore):
         super().put(key, value)
 
 
-class Deep:
+class DeepTree:
     """A file with many chunks below many directories, of which the first `snapshots` have a snapshot."""
 
     def __init__(self, snapshots: int) -> None:
-        self.store, self.volume = Counting(), 0
-        made = self.do(e.CreateVolume("vol", "{}", 0, 0, 0o755), e.RaiseFormat(formats.NEWEST))
-        assert made.inode is not None
-        self.volume, chain = made.first, [made.inode.ino]
+        self.store, self.volume = CountingStore(), 0
+        created = self.do(e.CreateVolume("vol", "{}", 0, 0, 0o755), e.RaiseFormat(formats.NEWEST))
+        assert created.inode is not None
+        self.volume, chain = created.first, [created.inode.ino]
         for _ in range(SIZE):
             chain.append(self.ino_of(e.MkDir(chain[-1], b"d", 0o755, 0, ROOT)))
         self.top, self.bottom = chain[0], chain[-1]
@@ -73,7 +73,7 @@ class Deep:
 @pytest.mark.full
 @pytest.mark.parametrize("snapshots", [1, SIZE])
 def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
-    deep = Deep(snapshots)
+    deep = DeepTree(snapshots)
     for op in deep.changes():
         deep.store.work, counts = 0, []
         for step in machine.steps(deep.store, deep.entry(op)):
@@ -87,18 +87,18 @@ def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
 
 @pytest.mark.full
 def test_many_snapshots_do_not_multiply_the_writes_of_a_deep_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They reach the store in one step."""
+    """The number of writes matters, because they all reach the store in one step."""
     monkeypatch.setattr("keelfs.core.snapshots.preserving._NOTES_MAX", SIZE)
     counts = []
-    for deep in (Deep(1), Deep(SPANS_MAX)):
+    for deep in (DeepTree(1), DeepTree(SPANS_MAX)):
         machine.apply(deep.store, deep.entry(deep.changes()[0]))
         counts.append(len(deep.store.writes))
     assert counts[1] < 2 * counts[0]
 
 
-def test_a_node_pauses_while_it_saves_and_shows_nothing_of_the_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_paused_while_saving_for_snapshots_exposes_no_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stepwise, "STEP_S", -1)
-    whole, paused = Deep(1), Deep(1)
+    whole, paused = DeepTree(1), DeepTree(1)
     whole.do(whole.changes()[0])
     work, steps = stepwise.Application(paused.store, machine.steps, paused.entry(paused.changes()[0]), may_pause=True), 1
     while not work.advance():

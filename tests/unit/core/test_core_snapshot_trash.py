@@ -1,4 +1,4 @@
-"""What a backup's snapshot leaves out."""
+"""A backup's snapshot excludes the trash and directories with the nodump flag."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ TRASH_ON = '{"trash_days": 1}'
 
 def backed_up(world: World) -> catalog.Snapshot:
     world.do(e.MkDir(world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino, b".trash", 0o755, 0, ROOT))
-    made = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
-    return catalog.known(world.txn, world.volume, made.first)
+    created = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
+    return catalog.known(world.txn, world.volume, created.first)
 
 
-def test_it_can_be_dumped_after_the_trash_was_switched_on() -> None:
+def test_a_backup_snapshot_can_be_dumped_after_the_trash_is_enabled() -> None:
     world = World()
     view = SnapshotView(world.txn, backed_up(world))
     assert not world.serve(e.SetVolume(world.volume, TRASH_ON)).errno
@@ -33,7 +33,7 @@ def test_it_can_be_dumped_after_the_trash_was_switched_on() -> None:
     assert [node.name for node in batch.nodes] == [b"", b"d", b".trash"]
 
 
-def test_a_file_from_a_directory_that_is_left_out_is_backed_up_where_it_was_moved_but_not_in_the_trash() -> None:
+def test_a_file_moved_out_of_a_nodump_directory_is_backed_up_unless_trashed() -> None:
     world = World(TRASH_ON)
     folder = world.inode_of(e.MkDir(world.root, b"checkpoints", 0o755, 0, ROOT)).ino
     world.do(e.SetFlags(folder, NODUMP, ROOT))
@@ -43,7 +43,7 @@ def test_a_file_from_a_directory_that_is_left_out_is_backed_up_where_it_was_move
     removed = world.inode_of(e.Unlink(folder, b"removed", ROOT))
     view = SnapshotView(world.txn, backed_up(world))
     world.do(e.Unlink(world.root, b"model", ROOT))
-    assert [one.name for one in reads.readdir(view, world.root, 0, 9).entries] == [b"model", b"d"]
+    assert [entry.name for entry in reads.readdir(view, world.root, 0, 9).entries] == [b"model", b"d"]
     assert removed.ino not in [inode.ino for _, inode in walk(view, reads.getattr(view, world.root))]
 
 
@@ -57,10 +57,10 @@ def test_a_restore_shows_exactly_what_the_snapshot_keeps_in_random_histories(bud
             for _ in range(15):
                 run.step()
             run.apply(e.RemoveTree(*run.entry(), False, ROOT), e.SetFlags(world.root, NODUMP * (turn % 5 == 3), ROOT))
-            (made,) = run.apply(e.CreateSnapshot(world.root, b"backup%d" % turn, ROOT, scope=catalog.Scope.BACKUP))
+            (created,) = run.apply(e.CreateSnapshot(world.root, b"backup%d" % turn, ROOT, scope=catalog.Scope.BACKUP))
             batches = TreeWalk(KeptByBackup(world.txn), reads.getattr(world.txn, world.root)).batches()
             restored = [node.name for batch in batches for node in batch.nodes if node.name]
-            assert restored == [path.rpartition(b"/")[2] for path in run.copies[made.first] if path]
+            assert restored == [path.rpartition(b"/")[2] for path in run.copies[created.first] if path]
             assert b".trash" not in restored
         world.waited_ns += 2 * 86_400 * SECOND
         run.sweep()

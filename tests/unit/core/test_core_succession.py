@@ -1,4 +1,4 @@
-"""Who owns the data: behind a fence nothing changes, and whoever had the same as the new owner can follow it."""
+"""Ownership of the data: a fenced cluster refuses all changes, and a mirror with the new owner's state can follow it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ FENCE = e.Fence(1, "new", "there:1", 7, b"d" * 16)
 
 
 def files(world: World) -> dict[bytes, bytes]:
-    """The state without what the clock and the sessions write."""
-    passing = (keys.META, keys.SESSION_ACKED, keys.SESSION, keys.RESULT, keys.COUNTER)
-    return {key: value for key, value in world.txn.data.items() if key[:1] not in passing}
+    """Return the state without the keys of the clock and the sessions."""
+    transient = (keys.META, keys.SESSION_ACKED, keys.SESSION, keys.RESULT, keys.COUNTER)
+    return {key: value for key, value in world.txn.data.items() if key[:1] not in transient}
 
 
 def fenced() -> World:
@@ -48,7 +48,7 @@ def fenced() -> World:
         e.RemoveTree(2, b"f", True, ROOT),  # type: ignore[arg-type]
     ],
 )
-def test_behind_a_fence_nothing_changes(op: Any) -> None:
+def test_a_fenced_cluster_refuses_all_changes(op: Any) -> None:
     world = fenced()
     before = files(world)
     for result in (world.serve(op), world.send(op)):
@@ -60,23 +60,23 @@ def test_behind_a_fence_nothing_changes(op: Any) -> None:
 
 def test_operations_from_before_the_fence_keep_their_results() -> None:
     world = World()
-    made = world.send(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
+    created = world.send(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     item = Item(world.session, world.seq, 0, e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     world.serve(FENCE)
-    [again] = machine.apply(world.txn, Entry(world.index + 1, 0, (item,)))
-    assert (again.errno, again.inode) == (0, made.inode)
+    [retried] = machine.apply(world.txn, Entry(world.index + 1, 0, (item,)))
+    assert (retried.errno, retried.inode) == (0, created.inode)
 
 
-def test_the_first_successor_is_the_only_one() -> None:
+def test_a_fenced_cluster_refuses_a_second_successor() -> None:
     world = fenced()
-    turn = succession.fence(world.txn)
-    assert turn is not None
-    assert world.serve(FENCE) == e.Result(first=turn.at)  # told again
+    handover = succession.fence(world.txn)
+    assert handover is not None
+    assert world.serve(FENCE) == e.Result(first=handover.at)  # repeating the same fence is harmless
     assert world.serve(e.Fence(2, "other", "elsewhere:1", 7, b"d" * 16)).errno == errno.EEXIST
-    assert succession.fence(world.txn) == turn
+    assert succession.fence(world.txn) == handover
 
 
-def test_a_past_epoch_fences_no_cluster() -> None:
+def test_a_fence_with_a_stale_epoch_is_refused() -> None:
     world = World()
     world.txn.data[keys.EPOCH] = succession.encode(succession.Handover(3, "old", "h:1", 1, "", 1))
     assert world.serve(e.Fence(3, "new", "there:1", 7, b"")).errno == errno.EINVAL
@@ -84,22 +84,22 @@ def test_a_past_epoch_fences_no_cluster() -> None:
     assert world.serve(e.Fence(4, "new", "there:1", 7, b"")).count == 1
 
 
-def test_what_was_replaced_can_be_taken_back() -> None:
-    """With a later epoch than the successor's, and with numbers that neither of the two has given."""
+def test_a_fenced_cluster_can_be_promoted_again() -> None:
+    """The cluster gets a later epoch than its successor's, and inode numbers that neither of them has allocated."""
     world = fenced()
     assert world.serve(e.EndMirror("own")) == e.Result(first=2, count=1)
-    made = world.inode_of(e.Create(world.root, b"g", 0o644, 0, False, ROOT))
-    assert made.ino > 3 * forks.APART
-    turn = succession.predecessor(world.txn)
-    assert turn is not None
-    assert (turn.epoch, turn.cluster, turn.source) == (2, "new", "there:1")
-    assert world.serve(FENCE).errno == errno.EINVAL  # the successor is late
+    inode = world.inode_of(e.Create(world.root, b"g", 0o644, 0, False, ROOT))
+    assert inode.ino > 3 * forks.APART
+    handover = succession.predecessor(world.txn)
+    assert handover is not None
+    assert (handover.epoch, handover.cluster, handover.source) == (2, "new", "there:1")
+    assert world.serve(FENCE).errno == errno.EINVAL  # the successor's fence is stale now
     assert invariants.check(world.txn) == []
     assert world.serve(e.EndMirror("own")) == e.Result()
 
 
-def own(copy: Copy, op: Any, previous: int) -> MirrorRecord:
-    """An entry of a cluster that was promoted, and its record."""
+def apply_as_owner(copy: Copy, op: Any, previous: int) -> MirrorRecord:
+    """Apply `op` on a promoted cluster, and return the record that its mirrors would receive."""
     index = copy.store.index_applied + 1
     entry = Entry(index, index * 1000, (Item(0, 0, 0, op),))
     [result] = machine.apply(copy.store, entry)
@@ -115,20 +115,20 @@ def own(copy: Copy, op: Any, previous: int) -> MirrorRecord:
     ahead=st.integers(-2, 1),
     writes=st.integers(0, 4),
 )
-def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(changes: Any, ahead: int, writes: int) -> None:
+def test_a_mirror_can_follow_the_new_owner_only_from_the_same_index(changes: Any, ahead: int, writes: int) -> None:
     source = Source()
-    for one in changes:
-        change(source, *one)
+    for arguments in changes:
+        change(source, *arguments)
     until = len(source.records) - 1
     owner, other = Copy(source, source.records[1]), Copy(source, source.records[0])
     owner.take(*source.records[2:until])
     other.take(*source.records[1 : until + ahead])
     before, at = dict(other.store.full_scan()), other.at
-    record = own(owner, e.EndMirror("owner", "host:1", owner.at.index, owner.at.digest), 0)
+    record = apply_as_owner(owner, e.EndMirror("owner", "host:1", owner.at.index, owner.at.digest), 0)
     [result] = other.take(e.TurnMirror("owner", "new:1", record.digest, b"", record.entry))
-    turn = succession.predecessor(owner.store)
-    assert turn is not None
-    assert (turn.epoch, turn.cluster, turn.index, turn.at) == (
+    handover = succession.predecessor(owner.store)
+    assert handover is not None
+    assert (handover.epoch, handover.cluster, handover.index, handover.at) == (
         1,
         "id",
         source.records[until - 1].entry.index,
@@ -142,44 +142,44 @@ def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(chan
     assert not result.errno
     assert other.state() == dict(owner.store.full_scan())
     for number in range(writes):
-        record = own(owner, e.CreateVolume(f"v{number}", "{}", 0, 0, 0o755), record.entry.index)
+        record = apply_as_owner(owner, e.CreateVolume(f"v{number}", "{}", 0, 0, 0o755), record.entry.index)
         [result] = other.take(record)
         assert (result.errno, other.at.halted) == (0, "")
         assert other.state() == dict(owner.store.full_scan())
 
 
-def test_versions_never_run_backwards_over_promotions() -> None:
+def test_inode_versions_never_decrease_across_promotions() -> None:
     """Each new owner has a shorter log than its source, and lacks the source's last change."""
     source = Source()
     source.do(e.MkDir(2, b"d", 0o755, 0, ROOT), skipped=5000)  # type: ignore[arg-type]
     copy = Copy(source, source.records[-1])
-    seen = source.do(e.MkDir(2, b"lost", 0o755, 0, ROOT)).inode.version  # type: ignore[arg-type, union-attr]
+    last_version = source.do(e.MkDir(2, b"lost", 0o755, 0, ROOT)).inode.version  # type: ignore[arg-type, union-attr]
     for name in (b"there", b"back"):
-        promotion = own(copy, e.EndMirror(name.decode()), 0)
-        turn = succession.predecessor(copy.store)
-        assert turn is not None
-        assert turn.at == promotion.entry.index
-        record = own(copy, e.MkDir(2, name, 0o755, 0, ROOT), 0)  # type: ignore[arg-type]
-        assert reads.getattr(copy.store, 2).version > seen  # type: ignore[arg-type]
-        seen = reads.getattr(copy.store, 2).version  # type: ignore[arg-type]
+        promotion = apply_as_owner(copy, e.EndMirror(name.decode()), 0)
+        handover = succession.predecessor(copy.store)
+        assert handover is not None
+        assert handover.at == promotion.entry.index
+        record = apply_as_owner(copy, e.MkDir(2, name, 0o755, 0, ROOT), 0)  # type: ignore[arg-type]
+        assert reads.getattr(copy.store, 2).version > last_version  # type: ignore[arg-type]
+        last_version = reads.getattr(copy.store, 2).version  # type: ignore[arg-type]
         source.states[record.entry.index] = copy.state()
         copy = Copy(source, record)
 
 
-def test_a_fence_names_its_entry_and_not_its_version() -> None:
+def test_a_fence_returns_its_log_index_and_not_its_version() -> None:
     world = fenced()
     world.serve(e.EndMirror("own"))
     assert world.serve(e.Fence(3, "next", "there:1", 7, b"")).first == world.index
 
 
-def test_a_promotion_that_was_overtaken_is_given_up() -> None:
-    """What the operator was told is what the new owner has."""
+def test_a_promotion_is_refused_if_the_mirror_has_advanced_meanwhile() -> None:
+    """The new owner must have exactly the state that was reported to the operator."""
     source = Source()
     change(source, 0, 0, 0, 0)
     copy = Copy(source, source.records[1])
-    seen = copy.at
+    reported = copy.at
     copy.take(source.records[2])
-    assert copy.take(e.EndMirror("m", "host:1", seen.index, seen.digest))[0].errno == errno.ESTALE
+    assert copy.take(e.EndMirror("m", "host:1", reported.index, reported.digest))[0].errno == errno.ESTALE
     assert copy.take(e.EndMirror("m", "host:1", copy.at.index, copy.at.digest))[0].count == 1
 
 
@@ -193,7 +193,7 @@ def test_a_mirror_stops_before_the_fence_of_its_source() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x02{}", b"\x01", b"\x01{}", b"\x01[]", b'\x01{"epoch": 1}'])
-def test_an_unknown_fence_stops_the_server_instead_of_letting_writes_in(value: bytes) -> None:
+def test_an_undecodable_fence_stops_the_server_instead_of_allowing_writes(value: bytes) -> None:
     world = World()
     world.txn.data[keys.FENCE] = value
     with pytest.raises(succession.CorruptState):

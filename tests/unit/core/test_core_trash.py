@@ -1,7 +1,7 @@
-"""The trash under random operations: nothing is lost early, everything is gone after its time, and all accounts are right.
+"""The trash under random operations: nothing is lost early, everything expires on time, and all accounts are correct.
 
-The model knows what each removed inode was. After each step every invariant is checked, among them the recount of all accounts,
-and each inode that must still be there is looked for: where it was removed from, or in the trash.
+The model records the attributes of each removed inode. After each step, the test checks all invariants, including a recount of
+all accounts, and that each unexpired inode still exists.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ DAY = 86400 * SECOND
 DAYS = 2
 
 
-def facts(inode: Inode) -> tuple[object, ...]:
-    """What the trash leaves as it is."""
+def preserved_attrs(inode: Inode) -> tuple[object, ...]:
+    """Return the attributes that moving an inode to the trash must not change."""
     return (inode.mode, inode.uid, inode.gid, inode.size, inode.allocated, inode.mtime_ns, inode.btime_ns, inode.flags & KNOWN)
 
 
@@ -47,7 +47,7 @@ class Trash(RuleBasedStateMachine):
         if limit:
             self.world.serve(e.SetQuota(self.world.volume, e.QUOTA_USER, 1000, Limits(inodes=limit)))
         self.limited = bool(limit)
-        #: inode -> when it was removed, and what it was then
+        #: inode -> (time of removal, attributes at that time)
         self.removed: dict[int, tuple[int, tuple[object, ...]]] = {}
 
     def place(self, path: bytes) -> Ino:
@@ -56,7 +56,7 @@ class Trash(RuleBasedStateMachine):
         except FsError:
             return self.world.root
 
-    def look(self, parent: int, name: bytes) -> Inode | None:
+    def lookup_or_none(self, parent: int, name: bytes) -> Inode | None:
         try:
             return reads.lookup(self.world.txn, parent, name)
         except FsError:
@@ -76,51 +76,51 @@ class Trash(RuleBasedStateMachine):
     def link(self, path: bytes, path2: bytes, name: bytes) -> None:
         self.world.do(e.Link(self.place(path), self.place(path2), name, ROOT))
 
-    def note(self, inode: Inode | None, result: e.Result) -> None:
-        """What lost its last name by an op is in the trash from now on, unless there was no room."""
+    def record_removal(self, inode: Inode | None, result: e.Result) -> None:
+        """Record that an inode went to the trash if it lost its last name. Only a lack of room may prevent that."""
         if inode is None or result.errno or (not inode.is_dir and inode.nlink > 1):
             return
         assert self.limited or result.arrivals, "it was removed for good"
         if result.arrivals:
-            self.removed[inode.ino] = (self.world.now_ns, facts(inode))
+            self.removed[inode.ino] = (self.world.now_ns, preserved_attrs(inode))
 
     @rule(path=PATHS, name=NAMES, how=st.integers(0, 2))
     def remove(self, path: bytes, name: bytes, how: int) -> None:
         parent = self.place(path)
-        inode = self.look(parent, name)
+        inode = self.lookup_or_none(parent, name)
         op = (e.Unlink(parent, name, ROOT), e.RmDir(parent, name, ROOT), e.RemoveTree(parent, name, False, ROOT))[how]
-        self.note(inode, self.world.do(op))
+        self.record_removal(inode, self.world.do(op))
 
     @rule(path=PATHS, name=NAMES, path2=PATHS, name2=NAMES)
     def rename(self, path: bytes, name: bytes, path2: bytes, name2: bytes) -> None:
         parent, parent2 = self.place(path), self.place(path2)
-        moved, replaced = self.look(parent, name), self.look(parent2, name2)
+        moved, replaced = self.lookup_or_none(parent, name), self.lookup_or_none(parent2, name2)
         result = self.world.do(e.Rename(parent, name, parent2, name2, 0, ROOT))
         if replaced is not None and (moved is None or moved.ino != replaced.ino):
-            self.note(replaced, result)
+            self.record_removal(replaced, result)
 
     @rule(data=st.data(), path=PATHS, name=NAMES)
     def restore(self, data: st.DataObject, path: bytes, name: bytes) -> None:
-        """By a plain rename, also over something that is there."""
+        """Restore an inode with a plain rename, possibly over an existing entry."""
         if not self.removed:
             return
         ino = data.draw(st.sampled_from(sorted(self.removed)))
-        where = self.where(ino)
-        if where is None:
+        location = self.location_in_trash(ino)
+        if location is None:
             return
         parent = self.place(path)
-        replaced = self.look(parent, name)
-        result = self.world.do(e.Rename(*where, parent, name, 0, ROOT))
+        replaced = self.lookup_or_none(parent, name)
+        result = self.world.do(e.Rename(*location, parent, name, 0, ROOT))
         if not result.errno:
             del self.removed[ino]
-            self.note(replaced, result)
+            self.record_removal(replaced, result)
 
-    def where(self, ino: int) -> tuple[Ino, bytes] | None:
+    def location_in_trash(self, ino: int) -> tuple[Ino, bytes] | None:
         paths = reads.paths(self.world.txn, ino)
         if not paths or not paths[0].startswith(b"/.trash/"):
             return None
-        above, _, name = paths[0].rpartition(b"/")
-        return self.place(above), name
+        parent_path, _, name = paths[0].rpartition(b"/")
+        return self.place(parent_path), name
 
     @rule(hours=st.integers(1, 30), together=st.booleans())
     def wait(self, hours: int, together: bool) -> None:
@@ -130,7 +130,7 @@ class Trash(RuleBasedStateMachine):
 
     @rule()
     def sweep(self) -> None:
-        """All that is due goes, and nothing else."""
+        """Sweep until there is no more work, and check that no expired hour directory remains."""
         for _ in range(1000):
             if not self.world.serve(e.Sweep(self.world.volume, 7, (), 1 << 62)).count:
                 break
@@ -145,7 +145,7 @@ class Trash(RuleBasedStateMachine):
 
     @rule(data=st.data(), length=st.integers(1, 9999))
     def write_removed(self, data: st.DataObject, length: int) -> None:
-        """To a file in the trash, or in a tree there, or without a name."""
+        """Write to any inode, which may be in the trash, inside a trashed tree, or an orphan."""
         ino = Ino(data.draw(st.integers(self.world.root, self.world.root + 12)))
         number, self.next_slice = self.next_slice, self.next_slice + 1
         if not self.world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, length, 0, length),), 0, False)).errno:
@@ -156,7 +156,7 @@ class Trash(RuleBasedStateMachine):
         oldest = tuple([Ino(ino) for _, ino in budgets.oldest(self.world.txn, keys.ledger(self.world.volume))][:2])
         if oldest:
             assert self.world.serve(e.Sweep(self.world.volume, 9, oldest * is_open, 1 << 62, victims=oldest)).count
-        self.removed = {ino: one for ino, one in self.removed.items() if ino not in oldest}
+        self.removed = {ino: removal for ino, removal in self.removed.items() if ino not in oldest}
 
     @rule()
     def reap(self) -> None:
@@ -167,74 +167,76 @@ class Trash(RuleBasedStateMachine):
         if not hasattr(self, "world"):
             return
         assert invariants.check(self.world.txn) == []
-        for ino, (since_ns, was) in list(self.removed.items()):
+        for ino, (since_ns, attrs) in list(self.removed.items()):
             if self.world.now_ns - since_ns > DAYS * DAY:
                 del self.removed[ino]
                 continue
-            now = reads.getattr(self.world.txn, ino)
-            assert now.nlink, ino
-            # A directory in the trash loses what is taken out of it; a file's contents may still be written.
-            assert now.is_dir or facts(now) == was, ino
+            inode = reads.getattr(self.world.txn, ino)
+            assert inode.nlink, ino
+            # A directory in the trash changes when entries are moved out of it, so only other inodes are compared.
+            assert inode.is_dir or preserved_attrs(inode) == attrs, ino
 
     def teardown(self) -> None:
-        """What came of it can be dumped and loaded: the volume, and a directory."""
+        """Check that the resulting volume, and one of its directories, can be dumped and loaded."""
         if hasattr(self, "world"):
             check_reload(self.world.txn)
-            directory = self.look(self.world.root, b"a")
+            directory = self.lookup_or_none(self.world.root, b"a")
             if directory is not None and directory.is_dir:
                 check_reload(self.world.txn, b"a")
 
 
-def test_the_trash_during_random_changes(budget: Budget) -> None:
+def test_the_trash_loses_nothing_early_during_random_changes(budget: Budget) -> None:
     budget.run_machine(Trash, steps=50)
 
 
 @settings(deadline=None)
 @given(st.integers(0, 2**62))
-def test_an_hour_is_called_as_the_calendar_has_it(now_ns: int) -> None:
+def test_trash_hour_names_match_the_calendar(now_ns: int) -> None:
     moment = datetime.datetime(1970, 1, 1) + datetime.timedelta(seconds=now_ns // SECOND)
     assert trash.hour_name(now_ns).decode() == f"{moment:%Y-%m-%d-%H}"
 
 
-def test_a_file_in_the_trash_is_told_from_one_with_a_name() -> None:
-    one = World('{"trash_days":1}')
-    made = one.inode_of(e.Create(one.root, b"f", 0o644, 0, True, ROOT))
-    assert not reads.is_removed(one.txn, made)
-    lost = one.inode_of(e.Unlink(one.root, b"f", ROOT))
-    assert lost.nlink == 1
-    assert reads.is_removed(one.txn, lost)
-    gone = one.inode_of(e.Unlink(lost.parent, reads.readdir(one.txn, lost.parent, 0, 9, attrs=False).entries[0].name, ROOT))
-    assert reads.is_removed(one.txn, gone)
-    folder = one.inode_of(e.MkDir(one.root, b"d", 0o755, 0, ROOT))
-    inside = one.inode_of(e.Create(folder.ino, b"f", 0o644, 0, True, ROOT))
-    assert not reads.is_removed(one.txn, inside)
-    assert not one.do(e.RemoveTree(one.root, b"d", False, ROOT)).errno
-    assert reads.is_removed(one.txn, inside)
+def test_is_removed_distinguishes_trashed_files_from_live_ones() -> None:
+    fs = World('{"trash_days":1}')
+    created = fs.inode_of(e.Create(fs.root, b"f", 0o644, 0, True, ROOT))
+    assert not reads.is_removed(fs.txn, created)
+    trashed = fs.inode_of(e.Unlink(fs.root, b"f", ROOT))
+    assert trashed.nlink == 1
+    assert reads.is_removed(fs.txn, trashed)
+    deleted = fs.inode_of(
+        e.Unlink(trashed.parent, reads.readdir(fs.txn, trashed.parent, 0, 9, attrs=False).entries[0].name, ROOT)
+    )
+    assert reads.is_removed(fs.txn, deleted)
+    folder = fs.inode_of(e.MkDir(fs.root, b"d", 0o755, 0, ROOT))
+    inside = fs.inode_of(e.Create(folder.ino, b"f", 0o644, 0, True, ROOT))
+    assert not reads.is_removed(fs.txn, inside)
+    assert not fs.do(e.RemoveTree(fs.root, b"d", False, ROOT)).errno
+    assert reads.is_removed(fs.txn, inside)
 
 
 @pytest.mark.parametrize(
-    ("number", "which"), [(number, which) for number in (33, 34, 35) for which in range(len(DAMAGE[number]))]
+    ("number", "variant"), [(number, variant) for number in (33, 34, 35) for variant in range(len(DAMAGE[number]))]
 )
-def test_a_damaged_trash_is_repaired_and_loses_nothing(number: int, which: int) -> None:
-    one = world()
-    kept = [one.txn.data[keys.inode(ino)] for ino in (3, 4, 5, 19)]
-    DAMAGE[number][which](one.txn.data)
-    found = plan(one.txn)
-    assert number in {violation.number for violation in found.found}
-    assert found.left == []
-    for key, _, new in found.changes:
+def test_a_damaged_trash_is_repaired_and_loses_nothing(number: int, variant: int) -> None:
+    damaged = world()
+    inodes_before = [damaged.txn.data[keys.inode(ino)] for ino in (3, 4, 5, 19)]
+    DAMAGE[number][variant](damaged.txn.data)
+    repair = plan(damaged.txn)
+    assert number in {violation.number for violation in repair.found}
+    assert repair.left == []
+    for key, _, new in repair.changes:
         if new is None:
-            del one.txn.data[key]
+            del damaged.txn.data[key]
         else:
-            one.txn.data[key] = new
-    assert invariants.check(one.txn) == []
-    assert [one.txn.data[keys.inode(ino)] for ino in (3, 4, 5, 19)] == kept
+            damaged.txn.data[key] = new
+    assert invariants.check(damaged.txn) == []
+    assert [damaged.txn.data[keys.inode(ino)] for ino in (3, 4, 5, 19)] == inodes_before
 
 
-def test_a_repair_leaves_a_tree_alone_that_is_being_removed() -> None:
-    """It has no name, and does not go to lost+found for that."""
-    one = world()
-    one.txn.data[keys.inode(2)] = codec.encode_inode(reads.getattr(one.txn, 2)._replace(nlink=9))
-    found = plan(one.txn)
-    assert found.left == []
-    assert not found.remarks
+def test_a_repair_ignores_a_tree_that_is_being_removed() -> None:
+    """Such a tree has no name, but must not be moved to lost+found."""
+    damaged = world()
+    damaged.txn.data[keys.inode(2)] = codec.encode_inode(reads.getattr(damaged.txn, 2)._replace(nlink=9))
+    repair = plan(damaged.txn)
+    assert repair.left == []
+    assert not repair.remarks

@@ -1,7 +1,7 @@
-"""Volumes share nothing: a mirror that has some of them is, in these, what the source was at each of its entries.
+"""Volumes are independent: after each entry, the volumes of a partial mirror equal those of its source.
 
-The digests that come with the source's entries are the sharpest check here: what an entry writes has to be the same, byte for
-byte, where the other volumes are missing.
+The digests in the source's records are the strictest check: an entry must write the same bytes even if the other volumes are
+missing.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from tests.kit.core.core_world import World
 from tests.kit.state_in_memory import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
-LISTS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")
+ACLS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")
 State = dict[bytes, bytes]
 
 
 class Source:
-    """A cluster of several volumes, each with a client, whose every entry is remembered with the state after it."""
+    """A cluster with several volumes and a client for each. Records every entry and the state after it."""
 
     def __init__(self, count: int) -> None:
         self.store = MemoryStore()
@@ -56,11 +56,11 @@ class Source:
         self.slices[number] = self.send(number, e.AllocateIds(e.SLICE_IDS, 1000)).first
 
     def serve(self, op: Any) -> e.Result:
-        """An operation of the service itself, in the volume that it is said to be about."""
+        """Apply an operation of the service itself, in the volume that `machine.volume_of` assigns it to."""
         return self._apply(machine.volume_of(self.store, op), Item(0, 0, 0, op))[0]
 
     def send(self, number: int, *ops: Any) -> e.Result:
-        """Operations of a volume's client, as one entry; the result of the last."""
+        """Apply a client's operations as one entry in volume `number`, and return the last result."""
         items = []
         for op in ops:
             self.seq += 1
@@ -79,7 +79,7 @@ class Source:
         return results
 
     def place(self, number: int, path: int) -> Ino:
-        """One of a few directories and files, or the root."""
+        """Map the number `path` to one of a few paths, and return its inode number, or the root's if it does not exist."""
         root = self.volume(number).root
         names = [NAMES[path % 3], NAMES[path // 3 % 3]][: path % 4]
         try:
@@ -88,22 +88,22 @@ class Source:
             return root
 
 
-def change(source: Source, number: int, kind: int, one: int, other: int) -> None:
-    """Something in a volume, which often is refused: refusals are entries, too."""
-    at, to, name = source.place(number, one), source.place(number, other), NAMES[other % 3]
+def change(source: Source, number: int, kind: int, first: int, second: int) -> None:
+    """Apply the operation that the numbers select. It is often refused, which still produces an entry."""
+    at, to, name = source.place(number, first), source.place(number, second), NAMES[second % 3]
     source.slices[number] += 1
-    new = e.NewSlice(0, 4096 * (one % 3), source.slices[number], 4096, 0, 4096)
+    new = e.NewSlice(0, 4096 * (first % 3), source.slices[number], 4096, 0, 4096)
     small = e.NewSlice(0, 0, source.slices[number], 3, 0, 3, b"abc")
-    access = acl_text.to_bytes(LISTS[one % 2])
+    access = acl_text.to_bytes(ACLS[first % 2])
     orphans = tuple(ino for ino in reads.orphans(source.store) if reads.getattr(source.store, ino).volume == number)
-    clients: tuple[Any, ...] = (
-        e.Create(at, name, 0o644, 0, False, Cred(other, 8, skip_checks=True)),
-        e.MkDir(at, name, 0o755, 0, Cred(other, 8, skip_checks=True)),
+    client_ops: tuple[Any, ...] = (
+        e.Create(at, name, 0o644, 0, False, Cred(second, 8, skip_checks=True)),
+        e.MkDir(at, name, 0o755, 0, Cred(second, 8, skip_checks=True)),
         e.SymLink(at, name, b"x", ROOT),
         e.CommitSlices(at, (new,), 0, False),
         e.CommitSlices(at, (small,), 0, False),
         e.CopyRange(at, 0, to, 0, 8192),
-        e.Rename(at, NAMES[one % 3], to, name, 0, ROOT),
+        e.Rename(at, NAMES[first % 3], to, name, 0, ROOT),
         e.Unlink(at, name, ROOT),
         e.RmDir(at, name, ROOT),
         e.Link(at, to, name, ROOT),
@@ -113,20 +113,20 @@ def change(source: Source, number: int, kind: int, one: int, other: int) -> None
         e.SetLock(at, 5, e.LOCK_RECORD, 1, 0, 9, 1),
         e.TmpFile(at, 0o600, 0, ROOT),
     )
-    service: tuple[Any, ...] = (
+    service_ops: tuple[Any, ...] = (
         e.Reap(orphans, 8),
-        e.RemoveTree(at, name, bool(one % 2), ROOT),
+        e.RemoveTree(at, name, bool(first % 2), ROOT),
         e.Sweep(number, 5, (), source.store.index_applied * 10),
-        e.SetQuota(number, e.QUOTA_DIRECTORY, at, Limits(1 << 20, 5 + one)),
-        e.SetVolume(number, f'{{"trash_days":{one % 3}}}'),
-        e.NoteMirror(f"m{one % 2}", "host:1", one, one),
+        e.SetQuota(number, e.QUOTA_DIRECTORY, at, Limits(1 << 20, 5 + first)),
+        e.SetVolume(number, f'{{"trash_days":{first % 3}}}'),
+        e.NoteMirror(f"m{first % 2}", "host:1", first, first),
         e.CloseSession(source.sessions[number], True),
     )
-    kind %= len(clients) + len(service)
-    if kind < len(clients):
-        source.send(number, clients[kind])
+    kind %= len(client_ops) + len(service_ops)
+    if kind < len(client_ops):
+        source.send(number, client_ops[kind])
     else:
-        source.serve(service[kind - len(clients)])
+        source.serve(service_ops[kind - len(client_ops)])
     if reads.session(source.store, source.sessions[number]) is None:
         source.open_session(number)
 
@@ -147,9 +147,9 @@ class Copy:
 
     @property
     def at(self) -> mirror.Mirror:
-        found = mirror.find(self.store)
-        assert found is not None
-        return found
+        position = mirror.find(self.store)
+        assert position is not None
+        return position
 
     def take(self, *records: MirrorRecord) -> list[e.Result]:
         index = self.store.index_applied + 1
@@ -163,7 +163,7 @@ class Copy:
 
 
 def part(state: State, chosen: tuple[int, ...]) -> State:
-    """What of a whole state is of these volumes, or of none."""
+    """Return the part of `state` that belongs to the chosen volumes or to no volume."""
     store = MemoryStore()
     for key, value in state.items():
         store.put(key, value)
@@ -181,7 +181,7 @@ NUMBERS = st.integers(0, 40)
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=10)
-def test_a_part_is_what_it_was_at_the_source(budget: Budget) -> None:
+def test_a_partial_mirror_equals_its_source_after_each_entry(budget: Budget) -> None:
     @settings(max_examples=30)
     @given(
         changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50),
@@ -192,46 +192,46 @@ def test_a_part_is_what_it_was_at_the_source(budget: Budget) -> None:
     def check(changes: Any, begin: float, chosen: tuple[int, ...], runs: list[int]) -> None:
         source = Source(3)
         ready = len(source.records) - 1
-        for one in changes:
-            change(source, *one)
+        for arguments in changes:
+            change(source, *arguments)
         at = ready + int(begin * len(changes))
         copy = Copy(source, at, chosen)
         for run in [*runs, len(source.records)]:
-            taken = source.records[at + 1 : at + 1 + run]
-            assert [result.errno for result in copy.take(*taken)] == [0] * len(taken)
-            at += len(taken)
+            batch = source.records[at + 1 : at + 1 + run]
+            assert [result.errno for result in copy.take(*batch)] == [0] * len(batch)
+            at += len(batch)
             last = source.records[at]
             assert (copy.at.index, copy.at.digest, copy.at.halted) == (last.entry.index, last.digest, "")
-            wanted = part(source.states[at], chosen)
-            assert without_counters(copy.state()) == without_counters(wanted)
-            if taken and last.entry.volume in chosen:
-                assert copy.state() == wanted
+            expected = part(source.states[at], chosen)
+            assert without_counters(copy.state()) == without_counters(expected)
+            if batch and last.entry.volume in chosen:
+                assert copy.state() == expected
         assert list(invariants.check(copy.store)) == []
-        assert sorted(one.id for one in reads.volumes(copy.store)) == sorted(chosen)
+        assert sorted(volume.id for volume in reads.volumes(copy.store)) == sorted(chosen)
         inodes = sum(reads.statfs(source.store, number).usage.inodes for number in chosen)
         assert len(list(copy.store.scan(keys.INODE))) == inodes
 
     budget.run_property(check)
 
 
-def test_an_entry_of_the_mirrors_own_volume_is_not_passed_over() -> None:
+def test_a_partial_mirror_cannot_skip_an_entry_of_its_own_volume() -> None:
     source = Source(2)
     copy = Copy(source, len(source.records) - 1, (1,))
     for number in (2, 1, 1, 2):
         change(source, number, 0, 0, number)
     first, second, third, fourth = source.records[-4:]
     assert copy.take(first)[0].count == 1
-    assert copy.take(third)[0].errno == errno.EINVAL  # without the one before
-    assert [one.count for one in copy.take(first, second, third, fourth)] == [0, 1, 1, 1]
+    assert copy.take(third)[0].errno == errno.EINVAL  # the second record is missing
+    assert [result.count for result in copy.take(first, second, third, fourth)] == [0, 1, 1, 1]
     assert copy.at.index == fourth.entry.index
 
 
-def test_whose_an_operation_is() -> None:
+def test_volume_of_assigns_each_operation_to_its_volume() -> None:
     source = Source(2)
-    told = {
+    expected = {
         e.CreateVolume("v2", "{}", 0, 0, 0o755): 2,
         e.CreateVolume("v9", "{}", 0, 0, 0o755): volumes.NEW,
-        e.FinishLoad(1 << 40, 0, 0): volumes.CLUSTER,  # whoever asks may say anything
+        e.FinishLoad(1 << 40, 0, 0): volumes.CLUSTER,  # a caller can send any volume number
         e.FinishLoad(2, 0, 0): 2,
         e.RemoveTree(source.volume(1).root, b"a", True, ROOT): 1,
         e.CloseSession(source.sessions[2], False): 2,
@@ -240,11 +240,11 @@ def test_whose_an_operation_is() -> None:
         e.Repair((KeyChange(keys.inode(source.volume(2).root), b"", b""),)): 2,
         e.Repair(tuple(KeyChange(keys.ledger(number), b"", b"") for number in (1, 2))): volumes.CLUSTER,
     }
-    assert {op: machine.volume_of(source.store, op) for op in told} == told
+    assert {op: machine.volume_of(source.store, op) for op in expected} == expected
 
 
-def test_a_mirror_without_counters_would_be_found_out() -> None:
-    """What another volume takes of the counters counts here as well."""
+def test_a_partial_mirror_halts_on_a_record_without_counters() -> None:
+    """All volumes share the counters, so the mirror must learn how far other volumes have advanced them."""
     source = Source(2)
     copy = Copy(source, len(source.records) - 1, (1,))
     change(source, 2, 0, 0, 0)
@@ -254,14 +254,14 @@ def test_a_mirror_without_counters_would_be_found_out() -> None:
     assert f"source index {own.entry.index} " in copy.at.halted
 
 
-def test_only_a_change_of_a_store_moves_data() -> None:
+def test_set_volume_moves_data_only_if_it_changes_a_store() -> None:
     assert not e.SetVolume(1, json.dumps({"store_lost": "another cluster has the store"})).moves_data
     assert e.SetVolume(1, '{"far_store":""}').moves_data
     assert e.SetVolume(1, '{"st\\u006fre":"file:///a"}').moves_data
 
 
 @pytest.mark.parametrize("kind", ["commit", "create", "compact", "repack"])
-def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kind: str) -> None:
+def test_a_finished_store_move_refuses_slices_allocated_before_it(kind: str) -> None:
     def commit(number: int, pos: int = 0, data: bytes = b"") -> e.Op:
         return e.CommitSlices(ino, (e.NewSlice(0, pos, number, 3, 0, 3, data),), 0, False)
 

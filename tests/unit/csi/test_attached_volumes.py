@@ -22,13 +22,13 @@ def planned(attached: str) -> NodeMountRecord:
 
 
 def test_a_claim_never_shares_a_mount_with_a_wider_token() -> None:
-    records = [planned(one) for one in ("", "a", "a,b", "*")]
-    assert [one.attached for one in records] == [(), ("a",), ("a", "b"), ("*",)]
-    assert len({one.key for one in records}) == len(records)
+    records = [planned(attached) for attached in ("", "a", "a,b", "*")]
+    assert [record.attached for record in records] == [(), ("a",), ("a", "b"), ("*",)]
+    assert len({record.key for record in records}) == len(records)
     assert planned("b, a").key == planned("a,b").key
 
 
 @pytest.mark.parametrize("attached", ["a/b", "a,*", "A", pytest.param("a," * 129, id="too many")])
-def test_wrong_names_are_refused(attached: str) -> None:
+def test_invalid_names_of_attached_volumes_are_refused(attached: str) -> None:
     with pytest.raises(ClientError, match="attachedVolumes: write up to 128"):
         planned(attached)

@@ -34,16 +34,16 @@ BAD = Code.INVALID_ARGUMENT
 
 @pytest.fixture
 async def scene(home: Path) -> AsyncIterator[Scene]:
-    """With VOLUME, which holds 8 KiB, and SNAPSHOT of it."""
-    async with scene_in(home) as made:
-        await made.create("pvc-a")
-        assert not await made.fill("k8s/pvc-a/file", 8192)
-        await made.call("CreateSnapshot", name="snapshot-a", source_volume_id=VOLUME)
-        yield made
+    """A scene with VOLUME, which contains 8 KiB, and its SNAPSHOT."""
+    async with scene_in(home) as running:
+        await running.create("pvc-a")
+        assert not await running.fill("k8s/pvc-a/file", 8192)
+        await running.call("CreateSnapshot", name="snapshot-a", source_volume_id=VOLUME)
+        yield running
 
 
 @pytest.mark.full
-async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:
+async def test_the_driver_reports_its_identity_and_capabilities(scene: Scene) -> None:
     identity = csi_pb2_grpc.IdentityStub(scene.channel)
     info = await identity.GetPluginInfo(csi.GetPluginInfoRequest())
     assert (info.name, info.vendor_version) == ("csi.keelfs.io", __version__)
@@ -52,14 +52,14 @@ async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:
     plugin = await identity.GetPluginCapabilities(csi.GetPluginCapabilitiesRequest())
     assert plugin.SerializeToString().hex() == "0a040a020801" + "0a0412020801"
     offered = await csi_pb2_grpc.ControllerStub(scene.channel).ControllerGetCapabilities(csi.ControllerGetCapabilitiesRequest())
-    assert {one.rpc.type for one in offered.capabilities} == {1, 5, 6, 7, 9, 13, 15}
+    assert {offer.rpc.type for offer in offered.capabilities} == {1, 5, 6, 7, 9, 13, 15}
     raw: Callable[[str], Any] = scene.channel.unary_unary
     for method in ("ListVolumes", "GetCapacity", "ControllerPublishVolume", "ControllerModifyVolume"):
         assert await outcome(raw(f"/csi.v1.Controller/{method}")(b"")) is Code.UNIMPLEMENTED
     assert await outcome(raw("/csi.v1.Controller/CreateVolume")(b"\xff\xff")) is not Code.OK
 
 
-#: Changes of the class, changes of the request, and the code.
+#: Overrides of the StorageClass parameters, overrides of the request, and the expected status code.
 CREATIONS: list[tuple[dict[str, Any], dict[str, Any], Code]] = [
     ({}, {"name": None}, BAD),
     ({}, {"name": "n" * 129}, BAD),
@@ -116,7 +116,7 @@ CREATIONS: list[tuple[dict[str, Any], dict[str, Any], Code]] = [
     ({}, {"capacity_range": {"required_bytes": 4096}, **source(VOLUME)}, Code.OUT_OF_RANGE),
 ]
 
-#: The valid fields of each other call, the field with its ID, and the code for an ID that leads to nothing.
+#: The valid fields of each other call, the field with its ID, and the code for an unknown ID.
 CALLS: dict[str, tuple[dict[str, Any], str, Code]] = {
     "DeleteVolume": ({"volume_id": VOLUME}, "volume_id", Code.OK),
     "ControllerExpandVolume": (
@@ -146,32 +146,32 @@ WRONG: list[tuple[str, dict[str, Any], Code]] = [
 async def require_codes(scene: Scene, rows: list[tuple[str, dict[str, Any], Code]]) -> None:
     before = await scene.state()
     for method, fields, code in rows:
-        shown = {key: value for key, value in fields.items() if key != "secrets"}
-        assert await outcome(scene.call(method, **fields)) is code, (method, shown)
+        printable = {key: value for key, value in fields.items() if key != "secrets"}
+        assert await outcome(scene.call(method, **fields)) is code, (method, printable)
     assert await scene.state() == before
 
 
-async def test_a_wrong_creation_gets_its_code_and_leaves_nothing(scene: Scene) -> None:
-    rows = [("CreateVolume", scene.creation("pvc-b", given) | fields, code) for given, fields, code in CREATIONS]
+async def test_an_invalid_create_volume_returns_the_right_code_and_changes_nothing(scene: Scene) -> None:
+    rows = [("CreateVolume", scene.creation("pvc-b", parameters) | fields, code) for parameters, fields, code in CREATIONS]
     await require_codes(scene, rows)
 
 
 @pytest.mark.full
-async def test_missing_wrong_and_foreign_arguments_get_their_codes_and_change_nothing(scene: Scene) -> None:
+async def test_invalid_arguments_return_the_right_code_and_change_nothing(scene: Scene) -> None:
     rows = [(method, CALLS[method][0] | fields, code) for method, fields, code in WRONG]
     for method, (valid, key, unknown) in CALLS.items():
-        own = valid[key]
-        other_sort = own.translate(str.maketrans(":@", "@:"))
-        nothing = (f"{own}x", own.replace("k8s", "k8s/gone"), own.replace("k8s", "k8s/x/.."), other_sort)
-        foreign = ("vol-0123abcd", "vol/k8s/pvc-a", "vol/k8s:", f"{own}/..", f"{own}\n", "\0", "é" * 3000)
+        valid_id = valid[key]
+        other_kind = valid_id.translate(str.maketrans(":@", "@:"))
+        missing = (f"{valid_id}x", valid_id.replace("k8s", "k8s/gone"), valid_id.replace("k8s", "k8s/x/.."), other_kind)
+        foreign = ("vol-0123abcd", "vol/k8s/pvc-a", "vol/k8s:", f"{valid_id}/..", f"{valid_id}\n", "\0", "é" * 3000)
         rows += [(method, valid | {field: None}, BAD) for field in valid]
-        rows += [(method, valid | {key: text}, unknown) for text in (*nothing, *foreign)]
-        rows += [(method, valid | {key: own.replace("k8s", "elsewhere")}, Code.PERMISSION_DENIED)]
+        rows += [(method, valid | {key: text}, unknown) for text in (*missing, *foreign)]
+        rows += [(method, valid | {key: valid_id.replace("k8s", "elsewhere")}, Code.PERMISSION_DENIED)]
     await require_codes(scene, rows)
 
 
 @pytest.mark.full
-async def test_a_wrong_secret_gets_its_code_and_changes_nothing(scene: Scene) -> None:
+async def test_an_invalid_secret_returns_the_right_code_and_changes_nothing(scene: Scene) -> None:
     await scene.site.grant("squashed", path=b"k8s", quotas=True, users=(7,), groups=(7,), squash=True)
     await scene.site.grant("weak", path=b"k8s")
     good = scene.secret()
@@ -188,15 +188,15 @@ async def test_a_wrong_secret_gets_its_code_and_changes_nothing(scene: Scene) ->
     calls = {method: valid for method, (valid, _, _) in CALLS.items()} | {"CreateVolume": scene.creation("pvc-b")}
     rows = [(method, valid | {"secrets": secret}, code) for method, valid in calls.items() for secret, code in secrets]
     rows += [
-        (one, calls[one] | {"secrets": scene.secret("weak")}, Code.PERMISSION_DENIED)
-        for one in ("CreateVolume", "ControllerExpandVolume", "CreateSnapshot")
+        (method, calls[method] | {"secrets": scene.secret("weak")}, Code.PERMISSION_DENIED)
+        for method in ("CreateVolume", "ControllerExpandVolume", "CreateSnapshot")
     ]
     rows += [("CreateVolume", scene.creation("pvc-b", {"volume": "gone"}, secrets=scene.secret("admin")), BAD)]
     await require_codes(scene, rows)
     assert not keys_in_memory()
 
 
-async def test_a_misspelled_volume_points_to_the_class_and_not_only_to_the_grant(scene: Scene) -> None:
+async def test_the_error_for_a_misspelled_volume_mentions_the_storage_class(scene: Scene) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match=r"no grant for 'vlo/k8s'.*`volume` and `directory` in the StorageClass"):
         await scene.create("pvc-b", {"volume": "vlo"})
 
@@ -253,27 +253,29 @@ async def send(scene: Scene, call: tuple[str, dict[str, Any]] | None) -> Any:
 
 
 class Crashes:
-    """Ends an operation right after one of its changes. It raises no ClientError, so the operation cleans nothing up."""
+    """Aborts an operation right after one of its changes. The exception is not a ClientError, so the operation does not clean
+    up.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.left = 0
+        self.changes_left = 0
         for name in ("_change", "limit", "remove"):
             monkeypatch.setattr(ControllerTree, name, self._after_coroutine(getattr(ControllerTree, name)))
         for owner, name in ((AdminClient, "create_volume"), (AdminClient, "destroy_volume"), (own_volumes, "purge_volume")):
             monkeypatch.setattr(owner, name, self._after_function(getattr(owner, name)))
 
     def _count(self, result: Any) -> Any:
-        self.left -= 1
-        if self.left == 0:
+        self.changes_left -= 1
+        if self.changes_left == 0:
             raise RuntimeError("the controller crashes")
         return result
 
     def _after_function(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *given, **named: self._count(real(*given, **named))
+        return lambda *args, **kwargs: self._count(real(*args, **kwargs))
 
     def _after_coroutine(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        async def step(*given: Any, **named: Any) -> Any:
-            return self._count(await real(*given, **named))
+        async def step(*args: Any, **kwargs: Any) -> Any:
+            return self._count(await real(*args, **kwargs))
 
         return step
 
@@ -286,18 +288,18 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
 ) -> None:
     step, crashes, start = steps(scene)[name], Crashes(monkeypatch), await scene.state()
     await send(scene, step.before)
-    answer, done = await send(scene, step.call), await scene.state()
+    answer, final_state = await send(scene, step.call), await scene.state()
     assert await send(scene, step.call) == answer
     await send(scene, step.after)
     for count in itertools.count(1):
         await send(scene, step.before)
-        crashes.left = count
-        code, has_crashed, crashes.left = await outcome(send(scene, step.call)), crashes.left <= 0, 0
+        crashes.changes_left = count
+        code, has_crashed, crashes.changes_left = await outcome(send(scene, step.call)), crashes.changes_left <= 0, 0
         assert code is (Code.INTERNAL if has_crashed else Code.OK)
         assert await scene.stat("k8s/pvc-b") is None or "k8s/pvc-b" in await scene.quotas(), "a directory without a quota"
         if then == "repeated":
             await send(scene, step.call)
-            assert await scene.state() == done, count
+            assert await scene.state() == final_state, count
         await send(scene, step.after)
         assert await scene.state() == start, count
         if not has_crashed:
@@ -307,19 +309,19 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
-async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
+async def test_a_cancelled_call_runs_to_completion_and_aborts_conflicting_calls(
     scene: Scene, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step, start = steps(scene)[name], await scene.state()
     await send(scene, step.before)
     reached, gate, find = asyncio.Event(), asyncio.Event(), ControllerTree.find
 
-    async def held(tree: ControllerTree, path: str) -> int:
+    async def gated_find(tree: ControllerTree, path: str) -> int:
         reached.set()
         await gate.wait()
         return await find(tree, path)
 
-    monkeypatch.setattr(ControllerTree, "find", held)
+    monkeypatch.setattr(ControllerTree, "find", gated_find)
     first = asyncio.create_task(send(scene, step.call))
     await until(reached.is_set)
     first.cancel()
@@ -358,17 +360,17 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
 
 
 @pytest.mark.full
-async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapshot_along(
+async def test_deleting_the_last_reader_deletes_its_snapshot_despite_crashes(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    crashes, start, every = Crashes(monkeypatch), await scene.state(), steps(scene)
+    crashes, start, all_steps = Crashes(monkeypatch), await scene.state(), steps(scene)
     for count in itertools.count(1):
-        await send(scene, every["snapshot"].call)
+        await send(scene, all_steps["snapshot"].call)
         await scene.create("pvc-b", **reading("vol/k8s@snapshot-b"))
-        await send(scene, every["delete a snapshot"].call)
-        crashes.left = count
-        code, crashes.left = await outcome(send(scene, every["delete"].call)), 0
-        await send(scene, every["delete"].call)
+        await send(scene, all_steps["delete a snapshot"].call)
+        crashes.changes_left = count
+        code, crashes.changes_left = await outcome(send(scene, all_steps["delete"].call)), 0
+        await send(scene, all_steps["delete"].call)
         assert await scene.state() == start, count
         if code is Code.OK:
             break
@@ -376,56 +378,56 @@ async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapsho
 
 
 @pytest.mark.full
-async def test_a_reader_that_races_with_the_deletion_is_refused_and_leaves_nothing(
+async def test_a_reader_that_races_with_delete_snapshot_is_refused_and_leaves_nothing(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, first_names = ControllerTree.directory, ControllerTree.first_names
-    arrived, looked, ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    arrived, has_listed, ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def add_late(tree: ControllerTree, parent: int, name: str, mode: int) -> int:
         if name.startswith("reader-"):
             arrived.set()
-            await looked.wait()
+            await has_listed.wait()
         return await directory(tree, parent, name, mode)
 
-    async def look_early(tree: ControllerTree, ino: int) -> set[bytes]:
-        found = await first_names(tree, ino)
-        if not looked.is_set():
-            looked.set()
+    async def list_early(tree: ControllerTree, ino: int) -> set[bytes]:
+        entries = await first_names(tree, ino)
+        if not has_listed.is_set():
+            has_listed.set()
             await ended.wait()
-        return found
+        return entries
 
     monkeypatch.setattr(ControllerTree, "directory", add_late)
-    monkeypatch.setattr(ControllerTree, "first_names", look_early)
+    monkeypatch.setattr(ControllerTree, "first_names", list_early)
     reader = asyncio.create_task(outcome(scene.create("pvc-b", **reading(SNAPSHOT))))
     reader.add_done_callback(lambda _: ended.set())
     await until(arrived.is_set)
     await scene.call("DeleteSnapshot", snapshot_id=SNAPSHOT)
     assert await reader is Code.NOT_FOUND
-    assert not [one for one in await scene.state() if "snapshot-a" in one or "pvc-b" in one]
+    assert not [entry for entry in await scene.state() if "snapshot-a" in entry or "pvc-b" in entry]
 
 
 @pytest.mark.full
-async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -> None:
+async def test_only_one_of_several_claims_racing_for_a_path_gets_it(scene: Scene) -> None:
     pattern, start = {"pathPattern": "${pvc.namespace}/${pvc.name}"}, await scene.state()
     codes = await asyncio.gather(*(outcome(scene.create(f"pvc-{number}", pattern)) for number in range(6)))
     assert Counter(codes) == {Code.OK: 1, Code.FAILED_PRECONDITION: 5}
     winner = codes.index(Code.OK)
     for number in set(range(6)) - {winner}:
         await scene.call("DeleteVolume", volume_id=f"vol/k8s:pvc-{number}")
-    made = {"k8s/team", "k8s/team/data", f"k8s/.csi/volumes/pvc-{winner}", f"quota k8s/team/data {MIB}"}
-    assert await scene.state() == start | made
+    created = {"k8s/team", "k8s/team/data", f"k8s/.csi/volumes/pvc-{winner}", f"quota k8s/team/data {MIB}"}
+    assert await scene.state() == start | created
 
 
 @pytest.mark.full
 async def test_slow_claims_of_one_namespace_leave_workers_for_the_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, gate = [], asyncio.Event()
 
-    async def slow(secret: object, wanted: volumes.VolumeRequest) -> volumes.Created:
-        if wanted.name != "modest":
-            begun.append(wanted.name)
+    async def slow(secret: object, request: volumes.VolumeRequest) -> volumes.Created:
+        if request.name != "modest":
+            begun.append(request.name)
             await gate.wait()
-        return volumes.Created(wanted.path, MIB)
+        return volumes.Created(request.path, MIB)
 
     monkeypatch.setattr(volumes, "create", slow)
     greedy = [asyncio.create_task(outcome(scene.create(f"pvc-{number}"))) for number in range(ADMITTED_MAX + 2)]

@@ -1,4 +1,4 @@
-"""The checks of the claims' health. tests/kubernetes has them with a real API server."""
+"""The health checks of claims. tests/kubernetes runs them against a real API server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECRET = "volume.kubernetes.io/provisioner-deletion-secret-"
 
 
 def api_with(*teams: str, path: str = "", **status: Any) -> AsyncMock:
-    """Each team has a claim, and its own Secret."""
+    """Return a mock API in which each team has a claim and its own Secret."""
     objects: list[Json] = []
     for team in teams:
         claim, volume = bound("data", team, path=path or f"claims/{team}/data")
@@ -27,7 +27,7 @@ def api_with(*teams: str, path: str = "", **status: Any) -> AsyncMock:
         objects += (claim, volume)
 
     async def pages(kind: ResourceKind) -> AsyncIterator[ResourceList]:
-        yield ResourceList([one for one in objects if one["kind"] == kind.name], "")
+        yield ResourceList([resource for resource in objects if resource["kind"] == kind.name], "")
 
     return AsyncMock(pages=pages)
 
@@ -37,7 +37,7 @@ def warned(api: AsyncMock) -> list[tuple[str, str]]:
 
 
 @pytest.mark.full
-async def test_an_unexpected_failure_with_one_secret_hides_no_other_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_error_with_one_secret_does_not_stop_the_check_of_other_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_quotas", AsyncMock(side_effect=[ValueError(), {}]))
     await health.check(api := api_with("first", "next"))
     assert warned(api) == [("next", "VolumeMissing")]
@@ -52,7 +52,7 @@ async def test_a_claim_that_another_replica_has_changed_gets_no_second_event(mon
     assert warned(api) == [("next", "VolumeMissing")]
 
 
-async def test_a_claim_in_a_snapshot_is_not_missing_for_lack_of_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_snapshot_claim_without_a_quota_is_not_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={}))
     await health.check(api := api_with("team", path="claims/source/.snapshots/s"))
     assert not warned(api)

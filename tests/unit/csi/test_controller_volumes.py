@@ -1,4 +1,4 @@
-"""What the controller's volumes and snapshots are in KeelFS."""
+"""How the controller represents CSI volumes and snapshots in KeelFS."""
 
 from __future__ import annotations
 
@@ -33,36 +33,38 @@ from tests.kit.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, r
 
 @pytest.fixture
 async def scene(home: Path) -> AsyncIterator[Scene]:
-    async with scene_in(home) as made:
-        yield made
+    async with scene_in(home) as running:
+        yield running
 
 
 @pytest.mark.full
 async def test_a_new_directory_has_its_owner_mode_and_exact_quota(scene: Scene) -> None:
-    given = {"directory": "k8s/new", "pathPattern": "${pvc.namespace}/${pvc.name}", "uid": "7", "gid": "8", "mode": "2770"}
-    made = await scene.create("pvc-a", given | {"cache": "emptyDir", "inodes": "3"})
-    wanted = {"volume": "vol", "path": "k8s/new/team/data", "directory": "k8s/new", "cache": "emptyDir"}
-    assert dict(made.volume_context) == wanted | {names.CLAIM_NAME: "data", names.CLAIM_NAMESPACE: "team"}
-    path = VolumeAttributes.parse(made.volume_context).path
-    found = await scene.stat(path)
-    assert found is not None
-    assert (found.uid, found.gid, found.mode, made.capacity_bytes) == (7, 8, stat.S_IFDIR | 0o2770, MIB)
+    parameters = {"directory": "k8s/new", "pathPattern": "${pvc.namespace}/${pvc.name}", "uid": "7", "gid": "8", "mode": "2770"}
+    volume = await scene.create("pvc-a", parameters | {"cache": "emptyDir", "inodes": "3"})
+    expected = {"volume": "vol", "path": "k8s/new/team/data", "directory": "k8s/new", "cache": "emptyDir"}
+    assert dict(volume.volume_context) == expected | {names.CLAIM_NAME: "data", names.CLAIM_NAMESPACE: "team"}
+    path = VolumeAttributes.parse(volume.volume_context).path
+    inode = await scene.stat(path)
+    assert inode is not None
+    assert (inode.uid, inode.gid, inode.mode, volume.capacity_bytes) == (7, 8, stat.S_IFDIR | 0o2770, MIB)
     assert [await scene.fill(f"{path}/a", MIB), await scene.fill(f"{path}/b", 1)] == [0, errno.EDQUOT]
-    grown = await scene.call("ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 2**63 - 1})
+    grown = await scene.call("ControllerExpandVolume", volume_id=volume.volume_id, capacity_range={"required_bytes": 2**63 - 1})
     assert (grown.capacity_bytes, grown.node_expansion_required) == (2**63 - 1, False)
     assert await scene.fill(f"{path}/c", MIB) == 0
-    assert (await scene.root.change(mkdir=pb.MkDir(parent=found.ino, name=b"fourth"))).errno == errno.EDQUOT
+    assert (await scene.root.change(mkdir=pb.MkDir(parent=inode.ino, name=b"fourth"))).errno == errno.EDQUOT
 
 
 @pytest.mark.full
-async def test_the_servers_know_the_claim_of_a_directory_and_a_clone_does_not_keep_it(scene: Scene) -> None:
-    made = await scene.create("pvc-a")
-    await scene.create("pvc-b", {names.CLAIM_NAME: "copy.1"}, **source(made.volume_id))
-    await scene.create("pvc-c", {names.CLAIM_NAME: None}, **source(made.volume_id))
+async def test_sessions_report_their_claim_and_a_clone_does_not_inherit_it(scene: Scene) -> None:
+    volume = await scene.create("pvc-a")
+    await scene.create("pvc-b", {names.CLAIM_NAME: "copy.1"}, **source(volume.volume_id))
+    await scene.create("pvc-c", {names.CLAIM_NAME: None}, **source(volume.volume_id))
     mounts = [await scene.site.admin.peer(subdir=b"k8s/pvc-" + name) for name in (b"a", b"b", b"c")]
     async with scene.site.admin.admin_stub() as stub:
-        told = {one.session: one.claim for one in (await stub.Status(admin_pb2.StatusRequest())).sessions}
-    assert [told[one.attached.session] for one in mounts] == ["team/data", "team/copy.1", ""]
+        claim_by_session = {
+            session.session: session.claim for session in (await stub.Status(admin_pb2.StatusRequest())).sessions
+        }
+    assert [claim_by_session[mount.attached.session] for mount in mounts] == ["team/data", "team/copy.1", ""]
 
 
 @pytest.mark.full
@@ -74,56 +76,56 @@ async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
             await scene.create("pvc-a", purge)
         assert await scene.stat("k8s/pvc-a") is None
         await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"trash_days": 1}'))
-        made = await scene.create("pvc-a", purge)
-        assert await scene.create("pvc-a", purge) == made
-        await scene.create("pvc-b", **source(made.volume_id))
-        found = (await stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies
-    assert [(one.path, one.policy) for one in found] == [(b"/k8s/pvc-a", purge["policy"])]
+        volume = await scene.create("pvc-a", purge)
+        assert await scene.create("pvc-a", purge) == volume
+        await scene.create("pvc-b", **source(volume.volume_id))
+        policies = (await stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies
+    assert [(entry.path, entry.policy) for entry in policies] == [(b"/k8s/pvc-a", purge["policy"])]
 
 
 @pytest.mark.full
 async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:
-    made = await scene.create("pvc-a")
-    asked = admin_pb2.QuotaAccount(volume="vol", path="k8s/pvc-a")
+    volume = await scene.create("pvc-a")
+    account = admin_pb2.QuotaAccount(volume="vol", path="k8s/pvc-a")
     async with scene.site.admin.admin_stub() as stub:
-        assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 256
-        await scene.call("ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 4 * MIB})
-        assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 1024
+        assert (await stub.GetQuota(account)).limits.inodes == 8192 + 256
+        await scene.call("ControllerExpandVolume", volume_id=volume.volume_id, capacity_range={"required_bytes": 4 * MIB})
+        assert (await stub.GetQuota(account)).limits.inodes == 8192 + 1024
 
 
 @pytest.mark.full
-async def test_any_name_and_no_capacity_will_do(scene: Scene) -> None:
-    made = await scene.create("../ünï code/" + "x" * 100, capacity_range=None)
-    assert made.capacity_bytes == 0
-    assert await scene.fill(f"{made.volume_context['path']}/file", 100 * MIB) == 0
+async def test_create_volume_accepts_any_name_and_a_missing_capacity(scene: Scene) -> None:
+    volume = await scene.create("../ünï code/" + "x" * 100, capacity_range=None)
+    assert volume.capacity_bytes == 0
+    assert await scene.fill(f"{volume.volume_context['path']}/file", 100 * MIB) == 0
 
 
 async def test_every_access_mode_is_confirmed_but_no_block_volume(scene: Scene) -> None:
     modes = [capability(mode, mount_flags=["noatime"]) for mode in Mode.Mode.values() if mode]
-    made = await scene.create("pvc-a", volume_capabilities=modes)
-    answer = await scene.call("ValidateVolumeCapabilities", volume_id=made.volume_id, volume_capabilities=modes)
+    volume = await scene.create("pvc-a", volume_capabilities=modes)
+    answer = await scene.call("ValidateVolumeCapabilities", volume_id=volume.volume_id, volume_capabilities=modes)
     assert list(answer.confirmed.volume_capabilities) == modes
     block = [{"block": {}, "access_mode": {"mode": 1}}]
-    answer = await scene.call("ValidateVolumeCapabilities", volume_id=made.volume_id, volume_capabilities=block)
+    answer = await scene.call("ValidateVolumeCapabilities", volume_id=volume.volume_id, volume_capabilities=block)
     assert not answer.HasField("confirmed")
     assert "block" in answer.message
 
 
 @pytest.mark.full
-async def test_a_class_may_keep_its_pods_where_the_caches_are(scene: Scene) -> None:
+async def test_the_topology_parameter_selects_the_accessible_zones(scene: Scene) -> None:
     a, b = (csi.Topology(segments={"zone": zone}) for zone in "ab")
-    wanted = csi.TopologyRequirement(requisite=[a, b], preferred=[b, a])
+    requirement = csi.TopologyRequirement(requisite=[a, b], preferred=[b, a])
     for topology, places in {"any": [], "allowed": [a, b], "first": [b]}.items():
-        made = await scene.create(topology, {"topology": topology}, accessibility_requirements=wanted)
-        assert list(made.accessible_topology) == places
+        volume = await scene.create(topology, {"topology": topology}, accessibility_requirements=requirement)
+        assert list(volume.accessible_topology) == places
 
 
 async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
-    made = await scene.create("pvc-a")
+    volume = await scene.create("pvc-a")
     await scene.fill("k8s/pvc-a/before", 8192)
-    cut = {"name": "snapshot-a", "source_volume_id": made.volume_id}
-    snapshot = (await scene.call("CreateSnapshot", **cut)).snapshot
-    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (MIB, True, made.volume_id)
+    request = {"name": "snapshot-a", "source_volume_id": volume.volume_id}
+    snapshot = (await scene.call("CreateSnapshot", **request)).snapshot
+    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (MIB, True, volume.volume_id)
     assert snapshot.creation_time.seconds > 1_700_000_000
     await scene.fill("k8s/pvc-a/after", 1)
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/before", "k8s/pvc-a/after"}
@@ -136,10 +138,10 @@ async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
     assert hidden is not None
     assert (hidden.uid, stat.S_IMODE(hidden.mode)) == (0, 0o700)
 
-    clone = await scene.create("pvc-clone", **source(made.volume_id))
-    await scene.call("DeleteVolume", volume_id=made.volume_id)
-    assert await scene.create("pvc-clone", **source(made.volume_id)) == clone
-    assert (await scene.call("CreateSnapshot", **cut)).snapshot == snapshot
+    clone = await scene.create("pvc-clone", **source(volume.volume_id))
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    assert await scene.create("pvc-clone", **source(volume.volume_id)) == clone
+    assert (await scene.call("CreateSnapshot", **request)).snapshot == snapshot
     assert (await scene.call("GetSnapshot", snapshot_id=snapshot.snapshot_id)).snapshot == snapshot
     restored = await scene.create("pvc-b", {"directory": "k8s/other"}, **source(snapshot.snapshot_id))
     assert restored.content_source.snapshot.snapshot_id == snapshot.snapshot_id
@@ -149,7 +151,7 @@ async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
 
 
 async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene) -> None:
-    made = await scene.create("pvc-a", secrets=scene.secret("admin"))
+    volume = await scene.create("pvc-a", secrets=scene.secret("admin"))
     await scene.fill("k8s/pvc-a/file", MIB)
     async with scene.site.admin.admin_stub() as stub:
         await stub.SetQuota(
@@ -157,23 +159,23 @@ async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene
         )
     before = await scene.state()
     with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
-        await scene.create("pvc-b", **source(made.volume_id))
+        await scene.create("pvc-b", **source(volume.volume_id))
     assert await scene.state() == before
-    await scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id)  # these two copy nothing
+    await scene.call("CreateSnapshot", name="s", source_volume_id=volume.volume_id)  # these two copy nothing
     await scene.create("pvc-b", **reading("vol/k8s@s"))
 
 
 @pytest.mark.full
-async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_along(scene: Scene) -> None:
-    start, made = await scene.state(), await scene.create("pvc-a")
+async def test_read_only_claims_mount_a_snapshot_that_is_deleted_with_the_last_claim(scene: Scene) -> None:
+    start, volume = await scene.state(), await scene.create("pvc-a")
     await scene.fill("k8s/pvc-a/file", 8192)
-    await scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id)
+    await scene.call("CreateSnapshot", name="s", source_volume_id=volume.volume_id)
     first, second = [await scene.create(name, **reading("vol/k8s@s")) for name in ("data", "pvc-c")]
     assert (first.volume_context["path"], first.capacity_bytes) == ("k8s/pvc-a/.snapshots/s", MIB)
     assert await scene.quotas() == {"k8s/pvc-a": MIB}
     elsewhere = await scene.create("pvc-d", {"directory": "k8s/other"}, **reading("vol/k8s@s"))
     assert await scene.paths(elsewhere.volume_context["path"]) == {"k8s/other/pvc-d/file"}
-    await scene.call("DeleteVolume", volume_id=made.volume_id)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
     await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@s")
     await scene.call("DeleteVolume", volume_id=second.volume_id)
 
@@ -183,13 +185,13 @@ async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_
     assert grown.capacity_bytes == 2 * MIB
     clone = await scene.create("pvc-a", **source(first.volume_id))
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/file"}
-    for method, fields, words in (
+    for method, fields, message in (
         ("GetSnapshot", {"snapshot_id": "vol/k8s@s"}, "NOT_FOUND"),
         ("CreateVolume", scene.creation("pvc-e", **reading("vol/k8s@s")), "NOT_FOUND"),
-        ("CreateSnapshot", {"name": "s", "source_volume_id": made.volume_id}, "claims still use it"),
+        ("CreateSnapshot", {"name": "s", "source_volume_id": volume.volume_id}, "claims still use it"),
         ("CreateSnapshot", {"name": "t", "source_volume_id": first.volume_id}, "use that snapshot"),
     ):
-        with pytest.raises(grpc.aio.AioRpcError, match=words):
+        with pytest.raises(grpc.aio.AioRpcError, match=message):
             await scene.call(method, **fields)
 
     mount = await scene.site.admin.peer(subdir=first.volume_context["path"].encode())
@@ -198,23 +200,23 @@ async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_
         await scene.call("DeleteVolume", volume_id=first.volume_id)
     await mount.send(pb.ClientFrame(detach=True))
     await mount.ending()
-    for one in (first, clone, elsewhere):
-        await scene.call("DeleteVolume", volume_id=one.volume_id)
-    assert {one for one in await scene.state() if not one.startswith((".trash", "k8s/other"))} == start - {".trash"}
+    for claim in (first, clone, elsewhere):
+        await scene.call("DeleteVolume", volume_id=claim.volume_id)
+    assert {entry for entry in await scene.state() if not entry.startswith((".trash", "k8s/other"))} == start - {".trash"}
 
 
 @pytest.mark.full
 async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    cut = {"name": "s", "source_volume_id": (await scene.create("pvc-a")).volume_id}
+    request = {"name": "s", "source_volume_id": (await scene.create("pvc-a")).volume_id}
     await scene.mkdir("k8s/pvc-a/.snapshots")
     await scene.site.grant("old", path=b"k8s", quotas=True)
     before = await scene.state()
     with pytest.raises(grpc.aio.AioRpcError, match=r"named \.snapshots at its top; rename it"):
-        await scene.call("CreateSnapshot", **cut)
+        await scene.call("CreateSnapshot", **request)
     monkeypatch.setitem(machine.OPS, CreateSnapshot, machine.OPS[CreateSnapshot]._replace(since=formats.NEWEST + 1))
-    for name, words in (("admin", "needs a state of format.*keelfs cluster finalize"), ("old", "--snapshots")):
-        with pytest.raises(grpc.aio.AioRpcError, match=words):
-            await scene.call("CreateSnapshot", **cut, secrets=scene.secret(name))
+    for name, message in (("admin", "needs a state of format.*keelfs cluster finalize"), ("old", "--snapshots")):
+        with pytest.raises(grpc.aio.AioRpcError, match=message):
+            await scene.call("CreateSnapshot", **request, secrets=scene.secret(name))
     assert await scene.state() == before
 
 
@@ -222,42 +224,40 @@ async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Sce
 @pytest.mark.parametrize(("reclaim", "is_kept"), [("trash", True), ("remove", False)])
 async def test_reclaim_decides_whether_the_trash_keeps_the_data(scene: Scene, reclaim: str, is_kept: bool) -> None:
     admin = scene.secret("admin")
-    made = await scene.create("pvc-a", {"reclaim": reclaim}, secrets=admin)
+    volume = await scene.create("pvc-a", {"reclaim": reclaim}, secrets=admin)
     await scene.fill("k8s/pvc-a/file", 1)
-    await scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id, secrets=admin)
-    await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+    await scene.call("CreateSnapshot", name="s", source_volume_id=volume.volume_id, secrets=admin)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id, secrets=admin)
     await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@s", secrets=admin)
     assert await scene.stat("k8s/pvc-a") is None
     assert len([path for path in await scene.paths(".trash") if path.endswith("/file")]) == is_kept
 
 
 @pytest.mark.full
-async def test_a_directory_that_has_taken_the_place_of_a_claim_is_left_alone(scene: Scene) -> None:
-    made = await scene.create("pvc-a")
+async def test_a_directory_that_replaced_a_claims_directory_is_left_alone(scene: Scene) -> None:
+    volume = await scene.create("pvc-a")
     await scene.move("k8s/pvc-a", "k8s/moved")
     await scene.mkdir("k8s/pvc-a")
     with pytest.raises(grpc.aio.AioRpcError, match="NOT_FOUND"):
-        await scene.call("ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 2 * MIB})
-    await scene.call("DeleteVolume", volume_id=made.volume_id)
+        await scene.call("ControllerExpandVolume", volume_id=volume.volume_id, capacity_range={"required_bytes": 2 * MIB})
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
     with pytest.raises(grpc.aio.AioRpcError, match="was not created for this claim"):
         await scene.create("pvc-a")
     assert {"k8s/pvc-a", "k8s/moved"} <= await scene.state()
 
 
 @pytest.mark.full
-async def test_a_directory_that_takes_the_place_during_the_deletion_is_left_alone(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made, remove = await scene.create("pvc-a"), ControllerTree.remove
+async def test_a_directory_swapped_in_during_delete_volume_is_left_alone(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    volume, remove = await scene.create("pvc-a"), ControllerTree.remove
 
-    async def late(tree: ControllerTree, path: str, ino: int, **how: Any) -> None:
+    async def swap_then_remove(tree: ControllerTree, path: str, ino: int, **options: Any) -> None:
         if path == "k8s/pvc-a":
             await scene.move(path, "k8s/moved")
             await scene.mkdir(path)
-        await remove(tree, path, ino, **how)
+        await remove(tree, path, ino, **options)
 
-    monkeypatch.setattr(ControllerTree, "remove", late)
-    await scene.call("DeleteVolume", volume_id=made.volume_id)
+    monkeypatch.setattr(ControllerTree, "remove", swap_then_remove)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
     assert {"k8s/pvc-a", "k8s/moved"} <= await scene.state()
 
 
@@ -270,40 +270,38 @@ async def test_a_symbolic_link_in_the_path_is_not_followed(scene: Scene) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", claims.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
-async def test_a_claim_is_recognized_after_a_pod_has_changed_its_mark_or_a_backup_its_inode(
-    scene: Scene, path: str, note: bytes
-) -> None:
-    made = await scene.create("pvc-a")
+async def test_a_claim_is_recognized_if_only_its_mark_or_its_inode_has_changed(scene: Scene, path: str, note: bytes) -> None:
+    volume = await scene.create("pvc-a")
     await scene.change(setxattr=pb.SetXattr(ino=await scene.ino(path), name=note, value=b"1"))
-    await scene.call("DeleteVolume", volume_id=made.volume_id)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
     assert await scene.stat("k8s/pvc-a") is None
 
 
-async def test_a_volume_of_its_own_goes_with_its_objects_but_not_while_it_is_mounted(scene: Scene) -> None:
+async def test_a_dedicated_volume_is_deleted_with_its_objects_unless_it_is_mounted(scene: Scene) -> None:
     start, admin = await scene.state(), scene.secret("admin")
-    made = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
-    assert (made.volume_context["volume"], made.volume_context["path"]) == ("csi-pvc-a", "data")
+    volume = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
+    assert (volume.volume_context["volume"], volume.volume_context["path"]) == ("csi-pvc-a", "data")
     (scene.store / "csi-pvc-a" / "object").write_bytes(b"data")
     await scene.call(
-        "ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 2 * MIB}, secrets=admin
+        "ControllerExpandVolume", volume_id=volume.volume_id, capacity_range={"required_bytes": 2 * MIB}, secrets=admin
     )
     pod = await scene.site.admin.peer(volume="csi-pvc-a", subdir=b"data")
     assert (await pod.read(statfs=pb.StatFs(ino=pod.root))).statfs.bytes_total == 2 * MIB
     with pytest.raises(grpc.aio.AioRpcError, match="FAILED_PRECONDITION"):
-        await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+        await scene.call("DeleteVolume", volume_id=volume.volume_id, secrets=admin)
     assert (scene.store / "csi-pvc-a" / "object").exists()
     await pod.send(pb.ClientFrame(detach=True))
     await scene.state()
-    await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id, secrets=admin)
     assert await scene.state() == start
 
 
 @pytest.mark.full
-async def test_a_volume_of_its_own_keeps_its_objects_while_a_backup_lists_it(
+async def test_a_dedicated_volume_keeps_its_objects_while_a_backup_lists_it(
     scene: Scene, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start, admin, store = await scene.state(), scene.secret("admin"), home / "backups"
-    made = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
+    volume = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
     (data := scene.store / "csi-pvc-a" / "object").write_bytes(b"data")
     store.mkdir()
     async with scene.site.admin.admin_stub() as stub:
@@ -315,28 +313,28 @@ async def test_a_volume_of_its_own_keeps_its_objects_while_a_backup_lists_it(
     def is_listed() -> bool:
         return any(store.glob(f"_backups/*/volumes/{uuid}/*"))
 
-    def away(*_: object) -> None:
+    def unavailable(*_: object) -> None:
         raise ObjectStoreError("the store is away", transient=True)
 
     monkeypatch.setattr(archiver, "INTERVAL_S", 0.05)
     for failing, stays_listed in (("remove", True), ("add_segment", False)):  # the latest state needs the objects too
         with monkeypatch.context() as patched:
-            patched.setattr(Archive, failing, away)
+            patched.setattr(Archive, failing, unavailable)
             with pytest.raises(grpc.aio.AioRpcError, match="the store is away"):
-                await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+                await scene.call("DeleteVolume", volume_id=volume.volume_id, secrets=admin)
         assert (data.exists(), is_listed()) == (True, stays_listed)
-    await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id, secrets=admin)
     assert (await scene.state(), is_listed()) == (start, False)
 
 
 @pytest.mark.full
-async def test_a_volume_of_its_own_is_encrypted_with_the_first_key_of_the_secret(scene: Scene) -> None:
+async def test_a_dedicated_volume_is_encrypted_with_the_first_key_of_the_secret(scene: Scene) -> None:
     keys = [bytes([number]) * 32 for number in (1, 2)]
     admin = scene.secret("admin") | {VOLUME_KEY: "\n".join(key.hex() for key in keys)}
-    made = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
+    volume = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
     async with scene.site.admin.admin_stub() as stub:
-        volumes = {one.name: one for one in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
-    encryption = VolumeSettings.parse(volumes[made.volume_context["volume"]].settings_json).encryption
+        volumes = {info.name: info for info in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
+    encryption = VolumeSettings.parse(volumes[volume.volume_context["volume"]].settings_json).encryption
     assert encryption is not None
     assert encryption.unwrap(keys[:1], "the first key")
 
@@ -355,6 +353,6 @@ async def test_a_foreign_volume_of_the_same_name_is_neither_used_nor_destroyed(s
     assert "volume csi-pvc-a" in await scene.state()
 
 
-def test_quantities_are_those_of_kubernetes() -> None:
+def test_quantity_parses_kubernetes_quantities() -> None:
     sizes = {"1Gi": 2**30, "1G": 10**9, "1.5Ki": 1536, "2k": 2000, "1e3": 1000, "1E": 10**18, "1500m": 2, "7": 7}
     assert {text: quantity(text) for text in sizes} == sizes

@@ -1,4 +1,4 @@
-"""What a tenant or a compromised mount pod can do costs only that tenant."""
+"""A hostile tenant or a compromised mount pod can harm only that tenant."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from keelfs.tls.certificates import make_missing
 from tests.kit.csi.objects import Json
 
 
-def test_the_warm_up_opens_nothing_that_a_link_leads_to(tmp_path: Path) -> None:
-    """Opening /dev/watchdog would restart the node."""
+def test_the_warm_up_does_not_follow_symlinks(tmp_path: Path) -> None:
+    """A link could point to /dev/watchdog, and opening that would restart the node."""
     (tmp_path / "claim/data/deep").mkdir(parents=True)
     (tmp_path / "claim/data/deep/file").write_text("12345")
     (tmp_path / "secret").write_text("of the node")
@@ -49,7 +49,7 @@ def test_a_bucket_key_cannot_add_a_line_to_the_credentials_file() -> None:
         Secret.parse({"servers": "meta", "insecure": "true", "AWS_SESSION_TOKEN": "x\ncredential_process=sh"})
 
 
-def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> None:
+def test_a_private_key_in_the_ca_file_is_not_passed_to_the_mount_pod(tmp_path: Path) -> None:
     make_missing(tmp_path, "csi", (), ())
     ca, ca_key, cert, key = ((tmp_path / name).read_text() for name in ("ca.crt", "ca.key", "csi.crt", "csi.key"))
     credentials = Credentials.parse({"servers": "meta", "ca.crt": ca + ca_key, "tls.crt": cert, "tls.key": key})
@@ -61,7 +61,7 @@ def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> Non
     assert (state.path / CA).read_text() == ca
 
 
-def test_a_certificate_of_an_unknown_version_is_only_a_wrong_secret(tmp_path: Path) -> None:
+def test_a_certificate_of_an_unknown_version_is_refused_as_an_invalid_secret(tmp_path: Path) -> None:
     make_missing(tmp_path, "csi", (), ())
     good = ssl.PEM_cert_to_DER_cert((tmp_path / "csi.crt").read_text())
     odd = ssl.DER_cert_to_PEM_cert(good.replace(b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x07", 1))
@@ -71,7 +71,7 @@ def test_a_certificate_of_an_unknown_version_is_only_a_wrong_secret(tmp_path: Pa
 
 
 class FailingApi:
-    """Stands for any failure that the code does not expect."""
+    """An API that raises an exception that the code does not expect."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -92,7 +92,7 @@ async def test_an_unexpected_failure_with_one_token_does_not_stop_the_webhook() 
     assert "a value" not in api.events[0]
 
 
-def test_a_name_from_a_user_cannot_lead_to_another_path_of_the_api() -> None:
+def test_a_user_supplied_name_cannot_escape_its_api_path() -> None:
     for name in ("../../victim/persistentvolumeclaims/data", "..", "a%2Fb", "a?watch=1"):
         with pytest.raises(ApiError):
             CLAIM.path("team", name)

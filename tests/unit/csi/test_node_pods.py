@@ -1,4 +1,4 @@
-"""Mount pods on nodes that are full, busy or short of memory. tests/kubernetes/test_busy_nodes.py has the real ones."""
+"""Mount pods on nodes that are full, busy or short of memory. tests/kubernetes/test_busy_nodes.py uses real pods."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class FullNode:
     """One mount on a node whose only free slot is the placeholder's."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now_s, self.slots, self.has_placeholder, self.asked = 1000.0, 0, True, 0
+        self.now_s, self.slots, self.has_placeholder, self.delete_attempts = 1000.0, 0, True, 0
         self.pods: dict[str, Json] = {}
         self.record = NodeMountRecord(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[])
         self.state = Mock(StateDir, path=root / "id/state", **{"is_leaving.return_value": False})
@@ -70,9 +70,9 @@ class FullNode:
         del self.pods[name]
 
     async def delete_placeholder(self) -> bool:
-        had, self.has_placeholder = self.has_placeholder, False
-        self.slots, self.asked = self.slots + had, self.asked + 1
-        return had
+        had_placeholder, self.has_placeholder = self.has_placeholder, False
+        self.slots, self.delete_attempts = self.slots + had_placeholder, self.delete_attempts + 1
+        return had_placeholder
 
 
 @pytest.fixture
@@ -82,25 +82,25 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FullNode:
 
 async def test_a_mount_pod_gets_the_slot_of_the_placeholder(node: FullNode) -> None:
     await node.run(30)
-    assert (node.asked, node.reconciler.trouble, [pod["status"] for pod in node.pods.values()]) == (1, None, [{}])
+    assert (node.delete_attempts, node.reconciler.failure, [pod["status"] for pod in node.pods.values()]) == (1, None, [{}])
 
 
 @pytest.mark.full
-async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_and_says_why(node: FullNode) -> None:
+async def test_without_a_placeholder_a_mount_pod_stays_pending_and_reports_why(node: FullNode) -> None:
     node.has_placeholder = False
     await node.run(2)
     waiting = list(node.pods)
     await node.run(3600)
     assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.message
-    assert node.reconciler.suffers(Cause.NO_CAPACITY)  # so a mount that ends keeps its unsynced data
+    assert node.reconciler.has_failure(Cause.NO_CAPACITY)  # so that a mount that is shutting down keeps its unsynced data
     assert list(node.pods) == waiting
-    assert 3 < node.asked < 10
+    assert 3 < node.delete_attempts < 10
     node.slots = 1
     await node.run(11)
-    assert node.reconciler.trouble is None
+    assert node.reconciler.failure is None
 
 
-async def test_an_earlier_pod_gets_its_weight_while_its_successor_waits(node: FullNode, tmp_path: Path) -> None:
+async def test_an_old_pod_keeps_its_cpu_weight_while_its_successor_is_pending(node: FullNode, tmp_path: Path) -> None:
     uid = UID.replace("a", "b")
     weight = put(tmp_path / f"kubepods/burstable/pod{uid}/cpu.weight", "1\n")
     node.has_placeholder, node.record.pod, node.pods["old"] = False, "old", {"metadata": {"uid": uid}, "status": {}}
@@ -127,16 +127,16 @@ async def test_a_worker_that_the_kernel_kills_is_reported_until_the_mount_serves
     node.hold(pod, HolderState.STARTING)
     put(weight.with_name("memory.events"), "oom 1\noom_kill 1\n")
     await node.run(5)
-    assert node.reconciler.trouble == mount_pod.OUT_OF_MEMORY
+    assert node.reconciler.failure == mount_pod.OUT_OF_MEMORY
     assert await node.start() == pod
-    assert not node.reconciler.trouble
+    assert not node.reconciler.failure
 
 
-def test_a_container_that_runs_again_still_shows_why_it_was_killed() -> None:
+def test_a_restarted_container_still_reports_its_oom_kill() -> None:
     ours = {"name": "mount", "state": {"running": {}}, "lastState": {"terminated": {"reason": "OOMKilled"}}}
     injected = {"name": "istio-proxy", "state": {"terminated": {"reason": "Error"}}}
     pod = {"metadata": {"name": "a", "namespace": "keelfs"}, "status": {"containerStatuses": [injected, ours]}}
-    assert (mount_pod.trouble(pod), mount_pod.needs_replacement(pod)) == (mount_pod.OUT_OF_MEMORY, False)
+    assert (mount_pod.failure(pod), mount_pod.needs_replacement(pod)) == (mount_pod.OUT_OF_MEMORY, False)
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_a_container_that_runs_again_still_shows_why_it_was_killed() -> None:
         (f"kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-burstable.slice/k-{_SLICE}/cpu.weight", "1", "157"),
     ],
 )
-def test_the_weight_is_raised_in_each_layout_of_control_groups(tmp_path: Path, file: str, before: str, after: str) -> None:
+def test_the_cpu_weight_is_raised_in_each_cgroup_layout(tmp_path: Path, file: str, before: str, after: str) -> None:
     path = put(tmp_path / file, before)
     assert not PodGroup(tmp_path, UID.replace("a", "b")).raise_weight()
     assert not PodGroup(tmp_path, "").raise_weight()

@@ -54,13 +54,13 @@ def host(tmp_path: Path, cluster: FakeCluster) -> Host:
 @pytest.fixture
 def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Each step of a mount asks the holder for its descriptor, and gets none."""
-    monkeypatch.setattr(descriptors, "fetch", made := Mock(return_value=None))
-    return made
+    monkeypatch.setattr(descriptors, "fetch", mock := Mock(return_value=None))
+    return mock
 
 
 @pytest.fixture
 def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.NodeMount:
-    """It has served, and has lost its last volume. Then the driver has restarted."""
+    """A mount that has served and then lost its last volume, as the driver finds it after a restart."""
     monkeypatch.setattr(mount_table, "mounted_at", lambda path: mount_table.MountedAt("0:1", path, "fuse.keelfs"))
     monkeypatch.setattr(node_mount, "ChildCall", lambda *_, **__: AsyncMock())
     (tmp_path / "id/state").mkdir(parents=True)
@@ -71,7 +71,7 @@ def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     return node_mount.NodeMount(host, tmp_path / "id", record)
 
 
-async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
+async def test_a_pod_that_still_flushes_is_not_deleted_for_lack_of_a_spare_descriptor(
     mount: node_mount.NodeMount, cluster: FakeCluster, fetch: Mock
 ) -> None:
     with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
@@ -82,14 +82,14 @@ async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
     assert not cluster.by_name
 
 
-async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
+async def test_an_unused_mount_waits_for_node_capacity_only_until_its_token_expires(
     mount: node_mount.NodeMount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = time.monotonic() + host.times.token_s - 600
     monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
     monkeypatch.setattr(StateDir, "has_spare", True)
     monkeypatch.setattr(mount, "_keep_pod", keep_pod := AsyncMock())
-    monkeypatch.setattr(PodReconciler, "suffers", lambda _, cause: cause is Cause.NO_CAPACITY)
+    monkeypatch.setattr(PodReconciler, "has_failure", lambda _, cause: cause is Cause.NO_CAPACITY)
     running = asyncio.create_task(mount.run())
     await until(lambda: keep_pod.called or running.done())
     assert list(cluster.by_name) == ["first"]
@@ -110,7 +110,7 @@ async def test_a_mount_outlives_a_failure_to_report_its_problem(
     assert not mount.home.exists()
 
 
-async def test_a_new_pod_belongs_to_the_node_that_has_registered_again() -> None:
+async def test_a_new_pod_is_owned_by_the_current_uid_of_a_reregistered_node() -> None:
     client = AsyncMock(api.Api, namespace="keelfs")
     client.get.side_effect = [{"metadata": {"uid": uid}} for uid in ("old", "new")]
     client.create.return_value = {"metadata": {"uid": "1"}}
@@ -120,7 +120,7 @@ async def test_a_new_pod_belongs_to_the_node_that_has_registered_again() -> None
     assert [call.args[1]["metadata"]["ownerReferences"][0]["uid"] for call in client.create.call_args_list] == ["old", "new"]
 
 
-async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_the_api_server(
+async def test_pod_lookups_share_one_kubelet_request_and_skip_the_api_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pod, client = {"metadata": {"uid": "1"}}, AsyncMock(api.Api, namespace="keelfs")
@@ -131,7 +131,7 @@ async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_t
     assert (kubelet.call_count, client.mock_calls) == (1, [])
 
 
-async def test_a_node_plugin_without_descriptors_pauses_before_it_offers_the_spare_again(
+async def test_the_node_plugin_backs_off_when_it_runs_out_of_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries_s: list[float] = []

@@ -24,7 +24,7 @@ async def test_a_plugin_answers_probes_and_counts_its_calls(tmp_path, monkeypatc
             writer.write(b"GET %b HTTP/1.1\r\n\r\n" % path)
             assert (await reader.read()).startswith(b"HTTP/1.1 200")
             writer.close()
-        found = await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
-    assert found("keelfs_csi_calls_total", call="Probe", code="OK") == 1
-    assert found("keelfs_csi_call_duration_seconds_count", call="Probe") == 1
-    assert found("keelfs_build_info") == 1
+        metric = await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
+    assert metric("keelfs_csi_calls_total", call="Probe", code="OK") == 1
+    assert metric("keelfs_csi_call_duration_seconds_count", call="Probe") == 1
+    assert metric("keelfs_build_info") == 1

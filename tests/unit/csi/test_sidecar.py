@@ -22,12 +22,12 @@ from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer, User
 from keelfs.metaserver.access import tokens
 from keelfs.tls.certificates import make_missing
-from tests.kit.csi.objects import bound, claim, made, pod, storage_class
+from tests.kit.csi.objects import api_object, bound, claim, pod, storage_class
 from tests.kit.csi.stored_api import stored_api
 from tests.kit.waiting import wait_for
 
 TEMPLATE = Template("keelfs:1", "IfNotPresent", {"mountImage": "default:3"})
-ASKS = {"labels": {layout.WANTED: "true"}}
+WANTS_SIDECARS = {"labels": {layout.SIDECAR_LABEL: "true"}}
 TTL_S = 3600
 
 
@@ -39,7 +39,7 @@ def server(tmp_path, monkeypatch):
     data = {key: "".join((tmp_path / name).read_text() for name in names) for key, names in files.items()}
     data |= {"servers": "meta", "AWS_SECRET_ACCESS_KEY": "bucket-key"}
     with stored_api(tmp_path) as running:
-        running.put(storage_class(), *bound("data"), made("Secret", "keelfs-csi", "keelfs", stringData=data))
+        running.put(storage_class(), *bound("data"), api_object("Secret", "keelfs-csi", "keelfs", stringData=data))
         yield running
 
 
@@ -50,25 +50,27 @@ async def api(server):
     await connected.close()
 
 
-async def review(api, given, uid="0123456789abcdef"):
-    request = {"uid": uid, "operation": "CREATE", "kind": {"kind": "Pod"}, "namespace": "team", "object": given}
+async def review(api, manifest, uid="0123456789abcdef"):
+    request = {"uid": uid, "operation": "CREATE", "kind": {"kind": "Pod"}, "namespace": "team", "object": manifest}
     return await admission.review(api, request, TEMPLATE)
 
 
-async def admitted(api, given, **options):
-    response, result = await review(api, given, **options), json.loads(json.dumps(given))
+async def admitted(api, manifest, **options):
+    response, result = await review(api, manifest, **options), json.loads(json.dumps(manifest))
     for change in json.loads(base64.b64decode(response["patch"])):
         _, part, key = change["path"].split("/")
         result[part][key] = change["value"]
     return result
 
 
-def containers(found):
-    return {one["name"]: one for one in (*found["spec"]["initContainers"], *found["spec"]["containers"])}
+def containers(manifest):
+    return {
+        container["name"]: container for container in (*manifest["spec"]["initContainers"], *manifest["spec"]["containers"])
+    }
 
 
-def secrets_of(found):
-    return [one["secret"] for one in found["spec"]["volumes"] if "secret" in one]
+def secrets_of(manifest):
+    return [volume["secret"] for volume in manifest["spec"]["volumes"] if "secret" in volume]
 
 
 # --- admission
@@ -80,7 +82,7 @@ async def test_the_charts_variables_and_volumes_reach_only_the_container_that_us
     additions = ContainerOptions(env=[variable], volumes=[volume], volumeMounts=[{"name": "ca", "mountPath": "/ca"}])
     monkeypatch.setitem(globals(), "TEMPLATE", Template("keelfs:1", "Never", {}, additions))
     once = await admitted(api, pod("app", "data"))
-    assert [name for name, one in containers(once).items() if variable in one.get("env", ())] == ["keelfs-fs-data"]
+    assert [name for name, container in containers(once).items() if variable in container.get("env", ())] == ["keelfs-fs-data"]
     assert {"name": "ca", "mountPath": "/ca"} in containers(once)["keelfs-fs-data"]["volumeMounts"]
     assert once["spec"]["volumes"].count(volume) == 1
 
@@ -100,20 +102,22 @@ async def test_the_api_server_is_reached_without_the_proxy_of_the_store(server, 
 
 async def test_only_claims_of_keelfs_are_replaced_and_only_the_mounter_is_privileged(server, api):
     server.put(*bound("disk", driver="ebs"), claim("new"), *bound("unused"))
-    given, changes = pod("app", "data", "disk", "new", "unused"), len(server.changes)
-    del given["spec"]["containers"][0]["volumeMounts"][-1]
-    given["spec"]["initContainers"] = [{"name": "first", "volumeMounts": [{"name": "data", "subPathExpr": "$(POD)"}]}]
-    found = containers(result := await admitted(api, given))
-    assert list(found) == ["keelfs-prepare", "keelfs-fs-data", "keelfs-fs-new", "keelfs-mounter", "first", "main"]
-    assert [name for name, one in found.items() if one.get("securityContext", {}).get("privileged")] == ["keelfs-mounter"]
-    mounts = [(one["name"], one.get("subPath")) for one in found["main"]["volumeMounts"]]
+    manifest, changes = pod("app", "data", "disk", "new", "unused"), len(server.changes)
+    del manifest["spec"]["containers"][0]["volumeMounts"][-1]
+    manifest["spec"]["initContainers"] = [{"name": "first", "volumeMounts": [{"name": "data", "subPathExpr": "$(POD)"}]}]
+    by_name = containers(result := await admitted(api, manifest))
+    assert list(by_name) == ["keelfs-prepare", "keelfs-fs-data", "keelfs-fs-new", "keelfs-mounter", "first", "main"]
+    assert [name for name, container in by_name.items() if container.get("securityContext", {}).get("privileged")] == [
+        "keelfs-mounter"
+    ]
+    mounts = [(mount["name"], mount.get("subPath")) for mount in by_name["main"]["volumeMounts"]]
     assert mounts == [("keelfs-data-data", "mnt"), ("disk", None), ("keelfs-data-new", "mnt")]
-    assert found["first"]["volumeMounts"][0]["subPathExpr"] == "mnt/$(POD)"
-    assert result["spec"]["volumes"][:4] == given["spec"]["volumes"], "the claims stay, and protect themselves from deletion"
+    assert by_name["first"]["volumeMounts"][0]["subPathExpr"] == "mnt/$(POD)"
+    assert result["spec"]["volumes"][:4] == manifest["spec"]["volumes"], "the claims stay, and protect themselves from deletion"
     assert len(server.changes) == changes
 
 
-async def test_a_second_call_keeps_the_changes_of_other_webhooks_and_covers_their_containers(api):
+async def test_readmission_keeps_other_webhooks_changes_and_patches_their_containers(api):
     once = await admitted(api, pod("app", "data"))
     once["spec"]["initContainers"][1]["image"] = "mirror/keelfs:1"
     assert await admitted(api, once) == once
@@ -123,36 +127,36 @@ async def test_a_second_call_keeps_the_changes_of_other_webhooks_and_covers_thei
     assert [twice[name]["volumeMounts"][0]["subPath"] for name in ("mesh", "main")] == ["mnt", "mnt"]
 
 
-async def test_read_only_claims_get_a_read_only_token_and_read_only_mounts_no_writable_replacement(server, api):
+async def test_read_only_claims_get_read_only_tokens_and_read_only_mounts_no_propagation(server, api):
     server.put(*bound("logs"))
-    given = pod("app", "data", "logs")
-    given["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
-    given["spec"]["containers"][0]["volumeMounts"][1]["readOnly"] = True
-    found = containers(result := await admitted(api, given))
-    assert [one["items"][-1]["key"] for one in secrets_of(result)] == ["read-only-token", "token"]
-    assert found["keelfs-mounter"]["command"][-2:] == ["data:ro", "logs"]
-    assert "mountPropagation" not in found["main"]["volumeMounts"][1]
+    manifest = pod("app", "data", "logs")
+    manifest["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
+    manifest["spec"]["containers"][0]["volumeMounts"][1]["readOnly"] = True
+    by_name = containers(result := await admitted(api, manifest))
+    assert [secret["items"][-1]["key"] for secret in secrets_of(result)] == ["read-only-token", "token"]
+    assert by_name["keelfs-mounter"]["command"][-2:] == ["data:ro", "logs"]
+    assert "mountPropagation" not in by_name["main"]["volumeMounts"][1]
 
 
 async def test_the_class_chooses_the_image_and_resources_but_not_those_of_the_mounter(server, api):
     assert containers(await admitted(api, pod("app", "data")))["keelfs-fs-data"]["image"] == "default:3"
     server.put(*bound("data", mountImage="other:2", mountCpuLimit="2", mountMemoryRequest="4Gi"))
-    found = containers(await admitted(api, pod("app", "data")))
-    assert [found[name]["image"] for name in ("keelfs-fs-data", "keelfs-mounter")] == ["other:2", "keelfs:1"]
-    assert found["keelfs-fs-data"]["resources"]["limits"] == {"cpu": "2", "memory": "4Gi"}
+    by_name = containers(await admitted(api, pod("app", "data")))
+    assert [by_name[name]["image"] for name in ("keelfs-fs-data", "keelfs-mounter")] == ["other:2", "keelfs:1"]
+    assert by_name["keelfs-fs-data"]["resources"]["limits"] == {"cpu": "2", "memory": "4Gi"}
 
 
 def sized(**resources):
-    given = pod("app", "data")
-    given["spec"]["containers"][0]["resources"] = resources
-    return given
+    manifest = pod("app", "data")
+    manifest["spec"]["containers"][0]["resources"] = resources
+    return manifest
 
 
-def amounts(found, name):
-    """The request and the limit of the claim's sidecar, and of the mounter."""
-    sidecars = found["spec"]["initContainers"]
+def amounts(manifest, name):
+    """Return the request and the limit of resource `name` for the claim's sidecar, and then for the mounter."""
+    sidecars = manifest["spec"]["initContainers"]
     assert sidecars[0]["resources"] == sidecars[2]["resources"]
-    return [one["resources"][side].get(name) for one in sidecars[1:3] for side in ("requests", "limits")]
+    return [sidecar["resources"][side].get(name) for sidecar in sidecars[1:3] for side in ("requests", "limits")]
 
 
 @pytest.mark.full
@@ -167,28 +171,29 @@ def amounts(found, name):
     ],
     ids=["nothing", "a busy application", "a quota on limits", "Guaranteed", "many cores"],
 )
-async def test_sidecars_follow_the_resources_of_the_application(api, requests, limits, cpu, memory):
-    found = await admitted(api, given := sized(requests=requests, limits=limits))
-    assert (amounts(found, "cpu"), amounts(found, "memory")) == (cpu, memory)
-    assert found["spec"]["containers"][0]["resources"] == given["spec"]["containers"][0]["resources"]
+async def test_sidecar_resources_scale_with_the_applications_resources(api, requests, limits, cpu, memory):
+    patched = await admitted(api, manifest := sized(requests=requests, limits=limits))
+    assert (amounts(patched, "cpu"), amounts(patched, "memory")) == (cpu, memory)
+    assert patched["spec"]["containers"][0]["resources"] == manifest["spec"]["containers"][0]["resources"]
 
 
 async def test_sidecars_fit_all_limit_ranges_for_containers(server, api):
     first = {"type": "Container", "min": {"cpu": "300m"}, "max": {"cpu": "1"}, "maxLimitRequestRatio": {"memory": "1500m"}}
     second = [{"type": "Container", "max": {"cpu": "4", "memory": "768Mi"}}, {"type": "Pod", "min": {"memory": "2Gi"}}]
     server.put(
-        made("LimitRange", "a", "team", spec={"limits": [first]}), made("LimitRange", "b", "team", spec={"limits": second})
+        api_object("LimitRange", "a", "team", spec={"limits": [first]}),
+        api_object("LimitRange", "b", "team", spec={"limits": second}),
     )
-    found = await admitted(api, sized(requests={"cpu": "300m"}, limits={"cpu": "3", "memory": "700Mi"}))
-    assert amounts(found, "cpu") == ["300m", "1", "300m", "500m"]
-    assert amounts(found, "memory") == ["512Mi", "768Mi", "89478486", "128Mi"]
-    found = await admitted(api, sized(limits={"cpu": "1", "memory": "700Mi"}))
-    assert (amounts(found, "cpu"), amounts(found, "memory")) == (["500m"] * 2 + ["300m"] * 2, ["768Mi"] * 2 + ["128Mi"] * 2)
+    patched = await admitted(api, sized(requests={"cpu": "300m"}, limits={"cpu": "3", "memory": "700Mi"}))
+    assert amounts(patched, "cpu") == ["300m", "1", "300m", "500m"]
+    assert amounts(patched, "memory") == ["512Mi", "768Mi", "89478486", "128Mi"]
+    patched = await admitted(api, sized(limits={"cpu": "1", "memory": "700Mi"}))
+    assert (amounts(patched, "cpu"), amounts(patched, "memory")) == (["500m"] * 2 + ["300m"] * 2, ["768Mi"] * 2 + ["128Mi"] * 2)
 
 
-async def test_limit_ranges_that_cannot_be_read_cost_only_a_warning(api, monkeypatch):
+async def test_unreadable_limit_ranges_cause_only_a_warning(api, monkeypatch):
     monkeypatch.setattr(admission, "_LIMIT_RANGES_S", 0)
-    response = await review(api, pod("app", "data", **ASKS))
+    response = await review(api, pod("app", "data", **WANTS_SIDECARS))
     assert ("patch" in response, "LimitRanges" in response["warnings"][0]) == (True, True)
 
 
@@ -206,13 +211,13 @@ async def test_limit_ranges_that_cannot_be_read_cost_only_a_warning(api, monkeyp
     ],
     ids=["Guaranteed", "Burstable", "no limit"],
 )
-async def test_pod_level_resources_grow_once_and_the_application_cannot_take_the_addition(api, own, requests, limits, main):
-    given = pod("app", "data")
-    given["spec"]["resources"] = own
-    spec = (found := await admitted(api, given))["spec"]
+async def test_pod_level_resources_grow_once_and_only_for_the_sidecars(api, own, requests, limits, main):
+    manifest = pod("app", "data")
+    manifest["spec"]["resources"] = own
+    spec = (patched := await admitted(api, manifest))["spec"]
     assert (spec["resources"]["requests"], spec["resources"].get("limits")) == (requests, limits)
     assert [spec["containers"][0].get("resources", {}).get(side, {}).get("cpu") for side in ("requests", "limits")] == main
-    assert await admitted(api, found) == found
+    assert await admitted(api, patched) == patched
 
 
 async def test_the_cache_does_not_count_against_the_applications_limit_of_ephemeral_storage(api):
@@ -223,40 +228,41 @@ async def test_the_cache_does_not_count_against_the_applications_limit_of_epheme
 async def test_pods_without_names_get_different_secrets_for_their_ephemeral_volumes(server, api):
     default = {"storageclass.kubernetes.io/is-default-class": "true"}
     server.put(storage_class() | {"metadata": storage_class()["metadata"] | {"annotations": default}})
-    given = pod("", name := "s" * 63)
-    given["spec"]["volumes"] = [{"name": name, "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}]
-    first, second = [await admitted(api, given, uid=uid) for uid in "ab"]
+    manifest = pod("", name := "s" * 63)
+    manifest["spec"]["volumes"] = [{"name": name, "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}]
+    first, second = [await admitted(api, manifest, uid=uid) for uid in "ab"]
     assert secrets_of(first) != secrets_of(second)
     assert await admitted(api, first, uid="c") == first
-    assert max(len(one["name"]) for one in (*first["spec"]["volumes"], *first["spec"]["initContainers"])) == 63
+    assert max(len(entry["name"]) for entry in (*first["spec"]["volumes"], *first["spec"]["initContainers"])) == 63
 
 
 @pytest.mark.parametrize(("name", "refusal"), [("missing", 0), ("static", 0), ("data", 500)])
-async def test_a_claim_that_cannot_be_judged_stops_only_a_pod_that_asks_for_sidecars(server, api, name, refusal):
+async def test_an_unresolvable_claim_rejects_only_a_pod_that_asks_for_sidecars(server, api, name, refusal):
     server.put(claim("static", storage_class=""))
     server.refusal = refusal
     response = await review(api, pod("app", name))
     assert (response["allowed"], len(response["warnings"]), "patch" in response) == (True, 1, False)
-    assert not (await review(api, pod("app", name, **ASKS)))["allowed"]
-    assert (await review(api, pod("app", name, labels={layout.WANTED: "false"}))).keys() == {"uid", "allowed"}
+    assert not (await review(api, pod("app", name, **WANTS_SIDECARS)))["allowed"]
+    assert (await review(api, pod("app", name, labels={layout.SIDECAR_LABEL: "false"}))).keys() == {"uid", "allowed"}
 
 
 async def test_claims_beyond_the_limit_are_not_skipped_silently(server, api, monkeypatch):
-    monkeypatch.setattr(admission, "MIRRORS_MAX", 1)
+    monkeypatch.setattr(admission, "CLAIMS_MAX", 1)
     assert "only the first 1 claims" in (await review(api, pod("app", "data", "more")))["warnings"][0]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("change", "why"), [({"hostUsers": False}, "user namespace"), ({"initContainers": [{"name": "keelfs-mounter"}]}, "rename")]
+    ("change", "reason"),
+    [({"hostUsers": False}, "user namespace"), ({"initContainers": [{"name": "keelfs-mounter"}]}, "rename")],
 )
-async def test_a_pod_that_cannot_have_sidecars_is_refused_with_the_reason(api, change, why):
-    given = pod("app", "data")
-    assert why in (await review(api, given | {"spec": given["spec"] | change}))["status"]["message"]
+async def test_a_pod_that_cannot_have_sidecars_is_refused_with_the_reason(api, change, reason):
+    manifest = pod("app", "data")
+    assert reason in (await review(api, manifest | {"spec": manifest["spec"] | change}))["status"]["message"]
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"request": {"uid": 1, "object": 1}}', b"[" * 10**5, b" " * (5 << 20)], ids=len)
-async def test_a_malformed_review_costs_one_request(api, body):
+async def test_a_malformed_admission_review_gets_status_400(api, body):
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(webhook.application(api, TEMPLATE))) as client:
         assert (await client.post("http://webhook/mutate", content=body)).status_code == 400
 
@@ -270,9 +276,9 @@ class Renewal:
         self.renewer = Renewer(api, TTL_S, lambda: self.now_s)
 
     async def round(self, *pods, after_s=0):
-        """The data of the Secret for `data`, if there is one."""
+        """Run one renewal round, and return the contents of the token Secret of the claim `data`, if it exists."""
         self.now_s += after_s
-        self.renewer.follow({one["metadata"]["uid"]: user for one in pods if (user := User.of(one))})
+        self.renewer.follow({manifest["metadata"]["uid"]: user for manifest in pods if (user := User.of(manifest))})
         await self.renewer.write_due()
         return values(self.server.objects.get(("secrets", "team", "keelfs-token-data"), {}))
 
@@ -291,7 +297,7 @@ async def app(api):
 async def test_a_token_covers_only_the_claim_and_no_key_leaves_the_driver(server, renewal, app):
     data = await renewal.round(app)
     limits = [tokens.parse(data[key]).limit for key in ("token", "read-only-token")]
-    assert [(one.volume, one.path, one.mode) for one in limits] == [
+    assert [(limit.volume, limit.path, limit.mode) for limit in limits] == [
         ("main", b"claims/team/data", mode) for mode in ("read-write", "read-only")
     ]
     assert not [text for text in data.values() if "PRIVATE KEY" in text or "bucket-key" in text]
@@ -302,7 +308,7 @@ async def test_a_token_covers_only_the_claim_and_no_key_leaves_the_driver(server
 async def test_the_key_of_a_volume_reaches_only_the_namespaces_that_its_secret_names(server, renewal, app):
     def change(**more):
         old = values(server.objects["secrets", "keelfs", "keelfs-csi"])
-        server.put(made("Secret", "keelfs-csi", "keelfs", stringData=old | more))
+        server.put(api_object("Secret", "keelfs-csi", "keelfs", stringData=old | more))
 
     first, second = "1" * 64 + "\n", "2" * 64 + "\n"
     change(**{VOLUME_KEY: first, KEY_NAMESPACES: "other,teams"})
@@ -312,7 +318,7 @@ async def test_the_key_of_a_volume_reaches_only_the_namespaces_that_its_secret_n
     data = await renewal.round(app, after_s=1)
     assert [name for name, text in data.items() if first.strip() in text] == [VOLUME_KEY]
     assert data["arguments"].endswith(" --key-command=cat</keelfs/key/volume.key")
-    readers = [name for name, one in containers(app).items() if "keelfs-key-data" in str(one["volumeMounts"])]
+    readers = [name for name, container in containers(app).items() if "keelfs-key-data" in str(container["volumeMounts"])]
     assert readers == ["keelfs-fs-data"]
     change(**{VOLUME_KEY: second + first})
     assert (await renewal.round(app, after_s=TTL_S / 2))[VOLUME_KEY] == second + first
@@ -323,7 +329,7 @@ async def test_a_token_is_renewed_early_with_the_same_label_and_only_while_a_pod
     first = await renewal.round(app)
     assert await renewal.round(app, after_s=TTL_S / 4) == first
     second = await renewal.round(app, after_s=TTL_S / 4)
-    old, new = (tokens.parse(one["token"]) for one in (first, second))
+    old, new = (tokens.parse(secret["token"]) for secret in (first, second))
     assert (new.label, new.expires_s - old.expires_s) == (old.label, TTL_S / 2)
     assert await renewal.round(after_s=TTL_S) == second
 
@@ -365,20 +371,20 @@ async def test_a_pod_that_only_pretends_to_have_sidecars_gets_no_token(renewal, 
 
 
 async def test_another_secret_of_the_same_name_is_not_replaced(server, renewal, app):
-    server.put(made("Secret", "keelfs-token-data", "team", type="Opaque", stringData={"password": "theirs"}))
+    server.put(api_object("Secret", "keelfs-token-data", "team", type="Opaque", stringData={"password": "theirs"}))
     assert await renewal.round(app) == {"password": "theirs"}
 
 
 # --- the certificate
 
 
-def is_trusted(server, context):
-    """Whether the API server would accept what this replica shows."""
+def verified_serial(server, context):
+    """Verify a replica's certificate as the API server would, and return its serial number."""
     bundle = server.all("mutatingwebhookconfigurations")[0]["webhooks"][0]["clientConfig"]["caBundle"]
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     trust = ssl.create_default_context(cadata=base64.b64decode(bundle).decode())
-    client = trust.wrap_bio(back, there, server_hostname="keelfs-webhook.keelfs.svc")
-    for side in (client, context.wrap_bio(there, back, server_side=True)):
+    client = trust.wrap_bio(to_client, to_server, server_hostname="keelfs-webhook.keelfs.svc")
+    for side in (client, context.wrap_bio(to_server, to_client, server_side=True)):
         with pytest.raises(ssl.SSLWantReadError):
             side.do_handshake()
     client.do_handshake()
@@ -388,19 +394,20 @@ def is_trusted(server, context):
 async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, api):
     hooks = [{"name": "pods", "clientConfig": {}}]
     server.put(
-        made("Secret", certificate.NAME, "keelfs"), made("MutatingWebhookConfiguration", certificate.NAME, webhooks=hooks)
+        api_object("Secret", certificate.NAME, "keelfs"),
+        api_object("MutatingWebhookConfiguration", certificate.NAME, webhooks=hooks),
     )
     contexts = [ssl.create_default_context(ssl.Purpose.CLIENT_AUTH) for _ in range(2)]
     replicas = [certificate.WebhookCertificate(api, context) for context in contexts]
     for replica in replicas:
         await replica.refresh(time.time() - 0.6 * certificate.LIFETIME_S)
-    (old,) = {is_trusted(server, context) for context in contexts}
+    (old,) = {verified_serial(server, context) for context in contexts}
     await replicas[0].refresh(time.time())
-    assert {is_trusted(server, context) for context in contexts} == {old}
+    assert {verified_serial(server, context) for context in contexts} == {old}
     changes = len(server.changes)
     for replica in replicas:
         await replica.refresh(time.time())
-    (new,) = {is_trusted(server, context) for context in contexts}
+    (new,) = {verified_serial(server, context) for context in contexts}
     assert (new != old, len(server.changes)) == (True, changes)
 
 
@@ -408,7 +415,7 @@ async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, a
 
 
 @pytest.mark.needs("fuse")
-def test_a_mount_that_no_container_serves_is_replaced_and_in_the_end_removed(home):
+def test_an_abandoned_mount_is_replaced_and_then_removed_at_shutdown(home):
     places, stop, now_s = layout.Places.of("data", home), threading.Event(), [0.0]
     for folder in (places.data / layout.MOUNTPOINT, places.state, places.secret):
         os.makedirs(folder)

@@ -1,4 +1,4 @@
-"""What the dashboard makes of Kubernetes objects: one case for each rule, and its load on the API server."""
+"""How the dashboard diagnoses Kubernetes objects, with one case for each rule, and how much it loads the API server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
 from keelfs.csi.view.survey import ClusterRecords, Survey
 from keelfs.dashboard import kubernetes
-from keelfs.dashboard.kubernetes import Known, limit_of
+from keelfs.dashboard.kubernetes import KubernetesInfo, limit_of
 from keelfs.metaserver.activity.claims import KubernetesMark
 from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
 from keelfs.metaserver.admin import hints
@@ -40,29 +40,36 @@ HANDLE = "pv-team-data"
 
 
 def survey(*objects, limits=()):
-    """Of a healthy pod `app`, in which these objects replace those of the same name."""
-    usual = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
-    every = {one["metadata"]["uid"]: one for one in (*usual, *objects)}.values()
-    found = ([record for one in every if one["kind"] == kind and (record := read(one))] for kind, read in READERS.items())
-    return Survey(ClusterRecords(*found), limits, "keelfs", NOW_S)
+    """Return the survey of a cluster with a healthy pod `app`. `objects` are added, and replace the defaults of the
+    same name.
+    """
+    defaults = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
+    merged = {resource["metadata"]["uid"]: resource for resource in (*defaults, *objects)}.values()
+    records_by_kind = (
+        [record for resource in merged if resource["kind"] == kind and (record := read(resource))]
+        for kind, read in READERS.items()
+    )
+    return Survey(ClusterRecords(*records_by_kind), limits, "keelfs", NOW_S)
 
 
-def problem(made):
-    (row,) = made.select("pods", "team", "app", "")
+def problem(surveyed):
+    (row,) = surveyed.select("pods", "team", "app", "")
     return row.problem and row.problem.rule.key
 
 
 def failed_mount(message, volume=HANDLE, when=LONG_AGO):
-    found = event(pod("app"), "FailedMount", f'MountVolume.MountDevice failed for volume "{volume}" : {message}', when)
-    return changed(found, uid=message)
+    warning = event(pod("app"), "FailedMount", f'MountVolume.MountDevice failed for volume "{volume}" : {message}', when)
+    return changed(warning, uid=message)
 
 
 def starting(message, volume=HANDLE):
     return [pod("app", "data", status=WAITING), failed_mount(message, volume)]
 
 
-def unscheduled(why):
-    return WAITING | {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why}]}
+def unscheduled(message):
+    return WAITING | {
+        "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}]
+    }
 
 
 def waiting_mount_pod(name, **metadata):
@@ -72,15 +79,15 @@ def waiting_mount_pod(name, **metadata):
 
 
 def resize_failed(*conditions):
-    own = bound("data")[0]
-    own["status"]["conditions"] = [{"type": kind, "status": "True", "message": "90% is used"} for kind in conditions]
-    return [own, event(own, "VolumeResizeFailed", "csi has no grant", NOW)]
+    pvc = bound("data")[0]
+    pvc["status"]["conditions"] = [{"type": kind, "status": "True", "message": "90% is used"} for kind in conditions]
+    return [pvc, event(pvc, "VolumeResizeFailed", "csi has no grant", NOW)]
 
 
 def reported(reason):
-    own = bound("data")[0]
-    own["status"]["conditions"] = [{"type": "keelfs.io/Problem", "status": "True", "reason": reason}]
-    return own
+    pvc = bound("data")[0]
+    pvc["status"]["conditions"] = [{"type": "keelfs.io/Problem", "status": "True", "reason": reason}]
+    return pvc
 
 
 def limit(path="claims/team/data", mark=HANDLE, *, is_reached=True):
@@ -96,7 +103,7 @@ def unbound(message="", **options):
     ]
 
 
-def told(reason, when=NOW, message="details"):
+def pod_events(reason, when=NOW, message="details"):
     return [event(pod("app"), reason, message, when)]
 
 
@@ -105,12 +112,12 @@ def with_sidecar(**container):
     return pod("app", "data", status=status, labels={"keelfs.io/injected": "true"})
 
 
-def ended(reason, message="", when=NOW):
+def terminated(reason, message="", when=NOW):
     return {"terminated": {"reason": reason, "exitCode": 1, "message": message, "finishedAt": when}}
 
 
-def changed(one, **metadata):
-    return one | {"metadata": one["metadata"] | metadata}
+def changed(resource, **metadata):
+    return resource | {"metadata": resource["metadata"] | metadata}
 
 
 BACKING_OFF = {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s restarting failed container"}}
@@ -129,24 +136,24 @@ CASES = {
     "secret": starting('failed to find the secret x in the namespace keelfs with error: secrets "x" not found'),
     "grant": unbound("csi has no grant for main/claims; an administrator can add one with `keelfs grant add`"),
     "certificate": starting("the certificate of meta was not signed by the CA in --tls-ca"),
-    "store": [with_sidecar(state=BACKING_OFF, lastState=ended("Error", "log\nthe volume's object store does not work\n"))],
+    "store": [with_sidecar(state=BACKING_OFF, lastState=terminated("Error", "log\nthe volume's object store does not work\n"))],
     "no-volume": unbound("there is no volume 'mian'"),
     "servers": unbound("no server answers on the admin address meta:7421"),
     "parameters": unbound("colour: there is no such setting (see docs/reference/kubernetes.md)"),
-    "no-memory": [*starting("the mount pod is starting"), *told("MountRestarted", message=OUT_OF_MEMORY.message)],
+    "no-memory": [*starting("the mount pod is starting"), *pod_events("MountRestarted", message=OUT_OF_MEMORY.message)],
     "no-capacity": [waiting_mount_pod("m"), pod("app", "data", status=WAITING)],
-    "user-namespace": [pod("app", "data", status=WAITING), *told("UserNamespaceUnsupported", LONG_AGO)],
-    "memory": [mount_pod("m", HANDLE, lastState=ended("OOMKilled"))],
+    "user-namespace": [pod("app", "data", status=WAITING), *pod_events("UserNamespaceUnsupported", LONG_AGO)],
+    "memory": [mount_pod("m", HANDLE, lastState=terminated("OOMKilled"))],
     "evicted": [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Evicted"}}],
-    "crash": [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("Error", "a defect"))],
-    "token": told("TokenFailed"),
+    "crash": [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=terminated("Error", "a defect"))],
+    "token": pod_events("TokenFailed"),
     "not-mounted": starting("something new"),
     "taken": [pod("app", "data", node="", status=unscheduled("a PersistentVolumeClaim with ReadWriteOncePod is in use"))],
-    "recreated": told("MountRecreated"),
-    "unavailable": told("MountUnavailable"),
-    "restarted": told("MountRestarted"),
-    "upgrade": told("MountUpgradeFailed"),
-    "expiring": told("CertificateExpiring"),
+    "recreated": pod_events("MountRecreated"),
+    "unavailable": pod_events("MountUnavailable"),
+    "restarted": pod_events("MountRestarted"),
+    "upgrade": pod_events("MountUpgradeFailed"),
+    "expiring": pod_events("CertificateExpiring"),
     "lost": [claim("data", phase="Lost")],
     "missing": [reported("VolumeMissing")],
     "in-use": [changed(bound("data")[0], deletionTimestamp=NOW)],
@@ -158,12 +165,12 @@ CASES = {
     "pending": unbound(),
     **{key: [] for key in LIMITS},
 }
-#: Each was once explained by another rule.
+#: Regression cases: each of these was once attributed to the wrong rule.
 MISTAKEN = {
     "killed while it starts": ("no-memory", [*CASES["memory"], *starting("the mount pod is starting")]),
     "a cause behind a long list of servers": ("grant", starting(f"Cannot attach to {'meta:7420,' * 90}: csi has no grant")),
-    "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("OOMKilled"))]),
-    "killed, and replaced": ("memory", told("MountRestarted", message=OUT_OF_MEMORY.message)),
+    "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=terminated("OOMKilled"))]),
+    "killed, and replaced": ("memory", pod_events("MountRestarted", message=OUT_OF_MEMORY.message)),
     "refused by the kubelet": (
         "no-capacity",
         [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "OutOfpods"}}],
@@ -178,7 +185,7 @@ MISTAKEN = {
     "too many sessions": ("not-mounted", starting("Cannot attach to keel://m/main: too many sessions.")),
     "a class with this name": ("not-provisioned", unbound('with StorageClass "certificates": something new')),
     "the controller's advice": ("certificate", unbound("its certificate has expired; check the grant of the Secret's")),
-    "a token that fails": ("not-mounted", [NO_SIDECAR_YET, NO_TOKEN, *told("TokenFailed")]),
+    "a token that fails": ("not-mounted", [NO_SIDECAR_YET, NO_TOKEN, *pod_events("TokenFailed")]),
 }
 HEALTHY = {
     "running": [],
@@ -193,65 +200,65 @@ HEALTHY = {
     "a new sidecar": [changed(NO_SIDECAR_YET, creationTimestamp=NOW), NO_TOKEN],
     "a mount pod that is being scheduled": [waiting_mount_pod("m", creationTimestamp=NOW)],
     "a pod that has ended": [*CASES["crash"], pod("app", "data", status={"phase": "Failed"})],
-    "an old event": told("MountRecreated", timestamp(NOW_S - RECENT_S)),
-    "an old kill": [mount_pod("m", HANDLE, lastState=ended("OOMKilled", when=LONG_AGO))],
+    "an old event": pod_events("MountRecreated", timestamp(NOW_S - RECENT_S)),
+    "an old kill": [mount_pod("m", HANDLE, lastState=terminated("OOMKilled", when=LONG_AGO))],
     "a normal deletion": [pod("app", "data", deletionTimestamp=NOW)],
     "a new claim": [*unbound(), changed(claim("data"), creationTimestamp=NOW)],
     "a sidecar needs no driver": [*node("n0", driver=False), with_sidecar(state={"running": {}}), NO_TOKEN],
-    "another claim's mount": [mount_pod("other", "pv-other", lastState=ended("OOMKilled"))],
+    "another claim's mount": [mount_pod("other", "pv-other", lastState=terminated("OOMKilled"))],
     "another node's mount": [mount_pod("other", HANDLE, "n1")],
     "a tenant's false mount pod": [changed(mount_pod("m", HANDLE, state=BACKING_OFF), namespace="evil", uid="evil")],
-    "a tenant's false event": [changed(told("MountRecreated")[0], namespace="evil")],
+    "a tenant's false event": [changed(pod_events("MountRecreated")[0], namespace="evil")],
 }
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.key)
-def test_each_rule_explains_the_pod_that_suffers(rule):
-    made = survey(*CASES[rule.key], limits=LIMITS.get(rule.key, ()))
-    assert problem(made) == rule.key
-    assert made.findings("")[0].example.problem.rule is rule
+def test_each_rule_diagnoses_the_affected_pod(rule):
+    surveyed = survey(*CASES[rule.key], limits=LIMITS.get(rule.key, ()))
+    assert problem(surveyed) == rule.key
+    assert surveyed.findings("")[0].example.problem.rule is rule
     assert "{" not in rule.remedy.format(namespace="a", name="b", node="c", driver="d")
 
 
 @pytest.mark.parametrize("case", HEALTHY)
-def test_no_false_alarm(case):
+def test_a_healthy_pod_is_not_reported_as_a_problem(case):
     assert problem(survey(*HEALTHY[case])) is None
 
 
 @pytest.mark.parametrize("case", MISTAKEN)
-def test_no_false_cause(case):
+def test_a_problem_is_not_attributed_to_the_wrong_cause(case):
     key, objects = MISTAKEN[case]
     assert problem(survey(*objects)) == key
 
 
-def test_the_limits_of_others_are_no_problem_and_neither_is_a_placeholder():
+def test_unrelated_limits_and_placeholder_pods_cause_no_findings():
     others = [limit("claims/team/dat", "pv-other"), limit(None, ""), limit("", "", is_reached=False)]
     placeholder = pod("keelfs-placeholder-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
     assert not survey(placeholder, limits=others).findings("")
 
 
-def test_other_pages_name_claims_and_repeat_no_finding():
+def test_hints_on_other_pages_name_claims_and_do_not_repeat_findings():
     shared = [*bound("data", mountSharing="class"), *bound("more", prefix="main:", mountSharing="class")]
-    known = Known(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
+    known = KubernetesInfo(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
     assert known.mount("m") == "team/data and 1 more on n0"
     assert [bool(known.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
-    rule, seen = (
+    rule, mount = (
         hints.MOUNT_RULES[1],
-        hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
+        hints.MountView(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
     )
-    given = [
-        *hints.about_mounts([hints.RuleMatch(rule, 3, one) for one in (seen, seen._replace(claim="team/data"))], str),
+    original = [
+        *hints.about_mounts([hints.RuleMatch(rule, 3, variant) for variant in (mount, mount._replace(claim="team/data"))], str),
         *hints.about_hot([Directory(volume="main", ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
         hints.about_quota("main", Fullest(0.9, 0, 7), b"", KubernetesMark("pv-team-more")),
         hints.about_quota("copy", Fullest(0.9, 0, 8), b"", KubernetesMark("pv-team-more")),
     ]
-    assert [one.text for one in known.hints(given)] == [
+    assert [hint.text for hint in known.hints(original)] == [
         *["The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s)."] * 2,
         "The directory with inode 7 in claim team/more is changed by 3 mounts.",
         "The PersistentVolume pv-team-more is 90% full.",
     ]
-    assert Known().hints(given) == given
+    assert KubernetesInfo().hints(original) == original
 
 
 @pytest.mark.parametrize(
@@ -275,25 +282,25 @@ def test_a_remedy_names_the_object_that_has_the_problem():
     assert finding.summary == "The mount keeps failing (mount team/data on n0)."
 
 
-def test_other_storage_is_left_out():
+def test_the_survey_ignores_storage_of_other_drivers():
     others = [*bound("disk", driver="ebs"), pod("db", "disk"), storage_class("ebs", "ebs"), claim("new", storage_class="ebs")]
-    made = survey(*others, event(others[2], "FailedMount", "x"))
-    assert [[row.name for row in made.tables[name]] for name in ("pods", "claims", "events")] == [["app"], ["data"], []]
+    surveyed = survey(*others, event(others[2], "FailedMount", "x"))
+    assert [[row.name for row in surveyed.tables[name]] for name in ("pods", "claims", "events")] == [["app"], ["data"], []]
 
 
 def test_a_shared_mount_pod_serves_the_claims_below_its_path():
     shared = [mount_pod(f"m-{at}", "", path=path, sharing="class") for at, path in enumerate(("claims", "claims/te"))]
-    made = survey(*bound("data", mountSharing="class"), mount_pod("m", "pv-other"), *shared)
-    assert [row.name for row in made.tables["pods"][0].mounts] == ["m-0"]
+    surveyed = survey(*bound("data", mountSharing="class"), mount_pod("m", "pv-other"), *shared)
+    assert [row.name for row in surveyed.tables["pods"][0].mounts] == ["m-0"]
 
 
-async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_leave(tmp_path):
+async def test_visitors_share_one_kubernetes_watch_that_stops_when_they_leave(tmp_path):
     now_s = [NOW_S]
 
     async def pods():
         now_s[0] += observer.FRESH_S
-        await made.wake()
-        return len(made.survey(frozenset()).tables["pods"])
+        await watcher.wake()
+        return len(watcher.survey(frozenset()).tables["pods"])
 
     async def has(count):
         return await pods() == count
@@ -306,14 +313,14 @@ async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_
         odd = pod("odd", "data", creationTimestamp="never")
         server.put(*bound("data"), *(pod(f"p{number}", "data") for number in range(1200)), odd)
         api = Api.connect("dashboard", server.kubeconfig)
-        made = observer.KubernetesObserver(api, "keelfs", lambda: now_s[0])
+        watcher = observer.KubernetesObserver(api, "keelfs", lambda: now_s[0])
         before = asyncio.all_tasks()
         assert await asyncio.gather(*(pods() for _ in range(5))) == [1200] * 5
         server.put(pod("p0", "data"), change="DELETED")
         await until(lambda: has(1199))
         assert list(server.lists.values()) == [1] * 7
         server.refusal = 403
-        await until(lambda: "refused" in made.trouble)
+        await until(lambda: "refused" in watcher.trouble)
         assert await has(1199)
         await leave()
         with pytest.raises(ClientError, match="refused"):
@@ -322,25 +329,27 @@ async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_
         await api.close()
 
 
-async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
+async def test_a_hanging_kubernetes_api_does_not_block_other_pages(monkeypatch):
     async def pages(*_, **__):
         yield await asyncio.Future()
 
-    monkeypatch.setattr(kubernetes, "_PATIENCE_S", 0)
+    monkeypatch.setattr(kubernetes, "_OTHER_PAGES_TIMEOUT_S", 0)
     before = asyncio.all_tasks()
     visit = SimpleNamespace(kubernetes=observer.KubernetesObserver(SimpleNamespace(pages=pages), "keelfs"), has=bool)
     monkeypatch.setattr(visit.kubernetes, "wake", wake := AsyncMock(wraps=visit.kubernetes.wake))
     try:
-        assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})
+        assert await kubernetes.known(visit) == KubernetesInfo(
+            None, {"Kubernetes": "the lists of Kubernetes are still loading"}
+        )
         wake.assert_awaited_once_with(0)  # only the page about Kubernetes waits longer
     finally:
-        for task in (left := asyncio.all_tasks() - before):
+        for task in (leftover := asyncio.all_tasks() - before):
             task.cancel()
-        await asyncio.wait(left)
+        await asyncio.wait(leftover)
 
 
 def test_a_claim_in_a_snapshot_is_never_full_and_has_its_own_mount():
     reader = bound("data", path="claims/source/.snapshots/s", mountSharing="class")
-    made = survey(*reader, mount_pod("shared", "", sharing="class"), limits=[limit("claims/source", "")])
-    assert problem(made) is None
-    assert [one.name for one in made.tables["pods"][0].mounts] == ["m"]
+    surveyed = survey(*reader, mount_pod("shared", "", sharing="class"), limits=[limit("claims/source", "")])
+    assert problem(surveyed) is None
+    assert [row.name for row in surveyed.tables["pods"][0].mounts] == ["m"]

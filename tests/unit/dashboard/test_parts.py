@@ -1,4 +1,4 @@
-"""The parts of the dashboard that need no cluster: pictures, advice, the limits on questions, the search, logins."""
+"""The parts of the dashboard that need no cluster: charts, advice, limits on queries, the change search, and logins."""
 
 from __future__ import annotations
 
@@ -45,21 +45,21 @@ class Clock:
 
 
 @given(st.lists(st.integers(1, 2**50), min_size=1, max_size=30))
-def test_boxes_fill_the_map_in_proportion_and_do_not_overlap(weights):
+def test_treemap_boxes_are_proportional_and_do_not_overlap(weights):
     boxes, slack = drawing.treemap(sorted(weights, reverse=True)), 1e-3
     for weight, box in zip(sorted(weights, reverse=True), boxes, strict=True):
         assert box.width * box.height == pytest.approx(1e4 * weight / sum(weights))
         assert max(box.x + box.width, box.y + box.height) < 100 + slack
-    for one, other in itertools.combinations(boxes, 2):
-        across = min(one.x + one.width, other.x + other.width) - max(one.x, other.x)
-        down = min(one.y + one.height, other.y + other.height) - max(one.y, other.y)
+    for first, second in itertools.combinations(boxes, 2):
+        across = min(first.x + first.width, second.x + second.width) - max(first.x, second.x)
+        down = min(first.y + first.height, second.y + second.height) - max(first.y, second.y)
         assert min(across, down) < slack
 
 
 @example(2**50 - 1, 1024)  # a logarithm rounds it up
 @example(2**80, 1000)  # mounts may report any numbers, and the leader adds them up
 @given(st.integers(0, 2**63), st.sampled_from([1000, 1024]))
-def test_a_chart_is_high_enough(value, unit):
+def test_a_charts_y_axis_covers_the_largest_value(value, unit):
     assert value <= drawing.chart([[(0, 0), (0, value)]], unit, (0, 0)).top <= max(2 * value, 2)
 
 
@@ -83,7 +83,7 @@ def test_a_chart_shows_gaps_and_single_values():
         ("down", ["A."], {"X": "no"}, ("down", "Own.", "Advice.", ("A.", UNREAD))),
     ],
 )
-def test_the_overview_counts_every_source(level, problems, unread, expected):
+def test_the_overall_health_includes_warnings_and_unreadable_sources(level, problems, unread, expected):
     assert advice.overall(advice.HealthSummary(level, "Own.", "Advice."), problems, unread) == expected
 
 
@@ -111,7 +111,7 @@ def test_a_mirror_that_is_behind_is_not_healthy():
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
 
 
-def test_a_server_that_lacks_a_call_is_to_be_upgraded():
+def test_an_unimplemented_admin_call_advises_upgrading_the_server():
     with ThreadPoolExecutor(1) as threads:
         server = grpc.server(threads)
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -123,36 +123,36 @@ def test_a_server_that_lacks_a_call_is_to_be_upgraded():
             server.stop(None).wait()
 
 
-def line_of(name):
+def access_of(name):
     return VisitorAccess(None, name, f"token of {name}", "127.0.0.1")
 
 
-async def test_requests_share_a_call_but_logins_share_no_answer():
+async def test_concurrent_requests_share_a_call_only_within_one_login():
     clock, calls = Clock(), []
-    kept, question = AnswerCache(clock), Question(lambda line: calls.append(line.name) or line.name)
-    found = await asyncio.gather(*[kept.get(line_of(name), question) for name in "ab" * 50])
-    assert ([one.value for one in found], sorted(calls)) == (list("ab" * 50), ["a", "b"])
+    cache, question = AnswerCache(clock), Question(lambda access: calls.append(access.name) or access.name)
+    results = await asyncio.gather(*[cache.get(access_of(name), question) for name in "ab" * 50])
+    assert ([answer.value for answer in results], sorted(calls)) == (list("ab" * 50), ["a", "b"])
     clock.now_s += 60
-    await kept.get(line_of("a"), question)
+    await cache.get(access_of("a"), question)
     assert len(calls) == 3
 
 
 async def test_polling_does_not_scan_a_tree_again_and_a_scan_delays_no_other_page():
-    clock, free, calls = Clock(), threading.Event(), []
-    kept, scan = AnswerCache(clock), replace(questions.USAGE, ask=lambda _, path: calls.append(path) or free.wait())
-    scans = asyncio.gather(*[kept.get(line_of("a"), scan, path) for path in "xyxy"])
+    clock, release, calls = Clock(), threading.Event(), []
+    cache, scan = AnswerCache(clock), replace(questions.USAGE, ask=lambda _, path: calls.append(path) or release.wait())
+    scans = asyncio.gather(*[cache.get(access_of("a"), scan, path) for path in "xyxy"])
     try:
         await asyncio.sleep(0)
-        assert all([(await kept.get(line_of("a"), Question(bool, scans=one))).value for one in (False, True)])
+        assert all([(await cache.get(access_of("a"), Question(bool, scans=is_scan))).value for is_scan in (False, True)])
     finally:
-        free.set()
+        release.set()
     await scans
     clock.now_s += 600
-    await kept.get(line_of("a"), scan, "x")
+    await cache.get(access_of("a"), scan, "x")
     assert sorted(calls) == ["x", "y"]
 
 
-async def test_an_old_answer_outlives_silence_but_not_a_refusal():
+async def test_a_cached_answer_is_served_during_an_outage_but_not_after_a_denial():
     silent = ClientError("silent", exit_code=ExitCode.UNAVAILABLE)
     outcomes = [None, silent, ClientError("refused", exit_code=ExitCode.DENIED, errno=errno.EACCES), silent]
 
@@ -162,43 +162,43 @@ async def test_an_old_answer_outlives_silence_but_not_a_refusal():
         return "secret"
 
     clock = Clock()
-    kept, question, seen = AnswerCache(clock), Question(ask), []
+    cache, question, results = AnswerCache(clock), Question(ask), []
     while outcomes:
         clock.now_s += 60
         try:
-            seen.append(await kept.get(line_of("a"), question))
+            results.append(await cache.get(access_of("a"), question))
         except ClientError as error:
-            seen.append(str(error))
+            results.append(str(error))
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
-    assert seen[:2] == [("secret", 1060, "", ()), ("secret", 1060, "silent", ())]
-    assert set(seen[2:]) <= {"refused", "silent"}
+    assert results[:2] == [("secret", 1060, "", ()), ("secret", 1060, "silent", ())]
+    assert set(results[2:]) <= {"refused", "silent"}
 
 
-async def test_a_flood_of_one_name_is_bounded_and_delays_no_other():
-    kept, free, calls = AnswerCache(Clock()), threading.Event(), []
-    question = Question(lambda line, number: calls.append(number) or line.name == "b" or free.wait(), scans=True)
-    flood = asyncio.gather(*[kept.get(line_of("a"), question, number) for number in range(100)], return_exceptions=True)
+async def test_one_visitors_flood_of_queries_is_bounded_and_delays_no_other_visitor():
+    cache, release, calls = AnswerCache(Clock()), threading.Event(), []
+    question = Question(lambda access, number: calls.append(number) or access.name == "b" or release.wait(), scans=True)
+    flood = asyncio.gather(*[cache.get(access_of("a"), question, number) for number in range(100)], return_exceptions=True)
     try:
         await asyncio.sleep(0)
-        assert (await kept.get(line_of("b"), question, -1)).value
+        assert (await cache.get(access_of("b"), question, -1)).value
     finally:
-        free.set()
-    assert sum(isinstance(one, ClientError) for one in await flood) == 100 - answers.PENDING_MAX
+        release.set()
+    assert sum(isinstance(outcome, ClientError) for outcome in await flood) == 100 - answers.PENDING_MAX
     assert len(calls) == answers.PENDING_MAX + 1
 
 
-async def test_a_session_page_without_a_number_asks_nothing():
-    """The leader would sort all sessions, outside the budget for scans."""
+async def test_the_session_page_sends_no_query_without_a_session_number():
+    """Otherwise the leader would sort all sessions, outside the budget for scans."""
     with pytest.raises(ClientError, match="no session 0"):
         await pages.session(SimpleNamespace(query=FormFields(b"")))
 
 
-def test_costs_are_spread_over_time():
+def test_the_cost_limiter_delays_charges_beyond_the_burst():
     clock = Clock()
-    pace = CostLimiter(clock)
-    assert [pace.charge(answers.BURST_S), pace.charge(1), pace.charge(1)] == [0, 1, 2]
+    limiter = CostLimiter(clock)
+    assert [limiter.charge(answers.BURST_S), limiter.charge(1), limiter.charge(1)] == [0, 1, 2]
     clock.now_s += 3600
-    assert [pace.charge(answers.BURST_S), pace.charge(1)] == [0, 1]
+    assert [limiter.charge(answers.BURST_S), limiter.charge(1)] == [0, 1]
 
 
 @pytest.mark.full
@@ -217,27 +217,27 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
             yield changelog_pb2.Changes(changes=log[index - 1], index=index)
 
     client = SimpleNamespace(changelog_stat=lambda _: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
-    found = [change_search.search(client, change_search.ChangeQuery("", b"", text, None), clock)]
-    while found[-1].older is not None:
+    results = [change_search.search(client, change_search.ChangeQuery("", b"", text, None), clock)]
+    while results[-1].older is not None:
         began_s = clock.now_s
-        found.append(change_search.search(client, change_search.ChangeQuery("", b"", text, found[-1].older), clock))
+        results.append(change_search.search(client, change_search.ChangeQuery("", b"", text, results[-1].older), clock))
         assert clock.now_s - began_s < 1.5
-    expected = [(one.index, one.item) for entry in log for one in entry if text in one.op]
-    assert [one.position for page in found for one in page.changes] == expected[::-1]
+    expected = [(change.index, change.item) for entry in log for change in entry if text in change.op]
+    assert [change.position for page in results for change in page.changes] == expected[::-1]
 
 
-def test_logins_and_links_expire_and_a_name_has_only_so_many():
+def test_logins_and_links_expire_and_logins_per_name_are_limited():
     clock = Clock()
-    kept = logins.Logins(SimpleNamespace(), clock)
-    made = [logins.Login(name, "token", clock.now_s + 3600) for name in ["b"] + ["a"] * (logins.PER_NAME_MAX + 1)]
-    for login in made:
-        kept.add(login)
-    assert [login for login in made if kept.find(login.key) is None] == [made[1]]
-    code = kept.offer("token")
+    registry = logins.Logins(SimpleNamespace(), clock)
+    created = [logins.Login(name, "token", clock.now_s + 3600) for name in ["b"] + ["a"] * (logins.PER_NAME_MAX + 1)]
+    for login in created:
+        registry.add(login)
+    assert [login for login in created if registry.find(login.key) is None] == [created[1]]
+    code = registry.offer("token")
     clock.now_s += 3600
-    assert kept.find(made[0].key) is None
+    assert registry.find(created[0].key) is None
     with pytest.raises(ClientError, match="expired"):
-        kept.redeem(code)
+        registry.redeem(code)
 
 
 async def test_a_client_that_never_reads_loses_its_connection():

@@ -18,14 +18,14 @@ HIDDEN = Mock(uid=0, gid=0, pid=0)  # a caller in another container
 
 
 async def opened(flags: int, *answers: object) -> tuple[Any, int]:
-    """An adapter whose next operations give these answers, and a handle."""
+    """Return an adapter whose next operations return `answers`, and an open file handle."""
     driver = pytest.importorskip("keelfs.fuseclient.pyfuse3_driver")
     adapter = driver.Adapter(Mock(root=1, entry_ttl_s=0), asyncio.Event(), None, acl=False)
     vars(adapter).update(_ask=AsyncMock(side_effect=[Opened(7, False, False), *answers]), _attributes=Mock())
     return adapter, (await adapter.open(INO, flags, HIDDEN)).fh
 
 
-async def test_a_short_direct_read_does_not_count_as_telling_the_kernel_the_new_end() -> None:
+async def test_a_short_direct_read_does_not_count_as_reporting_the_new_eof() -> None:
     adapter, fh = await opened(os.O_RDONLY | os.O_DIRECT, [b"ab"])
     adapter.notifications.ends.changed(INO, 8192)
     assert await adapter.read(fh, 0, 4096) == b"ab"

@@ -1,4 +1,4 @@
-"""Rules that need no cluster: the file of keys, times of signatures, chunks, limits of connections and uploads."""
+"""Gateway rules that need no cluster: the key file, signature expiry, chunked bodies, and limits on connections and uploads."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ DATE, SCOPE = "20130524T000000Z", "20130524/us-east-1/s3/aws4_request"
         (GOOD + 'tls_cert = "a"', 0o600, "needs either"),
     ],
 )
-def test_a_wrong_file_of_keys_is_refused_without_showing_a_secret(tmp_path: Path, text: str, mode: int, message: str) -> None:
+def test_an_invalid_key_file_is_refused_without_revealing_a_secret(tmp_path: Path, text: str, mode: int, message: str) -> None:
     (path := tmp_path / "keys").write_text(text)
     path.chmod(mode)
     with pytest.raises(ClientError, match=message) as caught:
@@ -54,7 +54,7 @@ def test_a_wrong_file_of_keys_is_refused_without_showing_a_secret(tmp_path: Path
     assert SECRET not in str(caught.value)
 
 
-def test_a_tilde_in_the_file_of_keys_is_the_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tilde_in_the_key_file_expands_to_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ada")
     (path := tmp_path / "keys").write_text(GOOD + 'token_file = "~/token"')
     path.chmod(0o600)
@@ -94,7 +94,7 @@ def test_xml_that_costs_far_more_than_its_size_is_refused(xml: str) -> None:
         parsed(xml.encode())
 
 
-async def test_a_key_with_many_parts_does_not_break_the_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_deeply_nested_key_does_not_break_the_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "is_directory", lambda _: True)
     bucket, subdirectory = AsyncMock(), DirItem(b"a", 2, DIRECTORY_TYPE, 3, None)
     bucket.directory_record.side_effect = lambda _, is_empty: Mock() if is_empty else None
@@ -102,7 +102,7 @@ async def test_a_key_with_many_parts_does_not_break_the_listing(monkeypatch: pyt
     bucket.tree.first.side_effect = lambda _, depth, start: subdirectory if depth < 512 and start <= b"a/" else None
     page = listing.KeyPage(bucket, b"", b"", b"", 10)
     await page.fill()
-    assert [one.key for one in page.objects] == [b"a/" * 512]
+    assert [entry.key for entry in page.objects] == [b"a/" * 512]
 
 
 #: The two examples of Amazon's reference: the signatures of the request and of its three chunks, and the trailer.
@@ -138,16 +138,16 @@ async def decoded(payload: str, wire: str, headers: dict[str, str], seed: str = 
 
 
 @pytest.mark.parametrize("payload", _EXAMPLES)
-async def test_signed_chunks(payload: str) -> None:
-    seed, one, two, last, trailer = _EXAMPLES[payload]
-    chunks = [f"10000;chunk-signature={one}\r\n{'a' * 65536}\r\n", f"400;chunk-signature={two}\r\n{'a' * 1024}\r\n"]
+async def test_signed_chunks_are_decoded_and_forged_ones_refused(payload: str) -> None:
+    seed, first, second, last, trailer = _EXAMPLES[payload]
+    chunks = [f"10000;chunk-signature={first}\r\n{'a' * 65536}\r\n", f"400;chunk-signature={second}\r\n{'a' * 1024}\r\n"]
     wire = f"{''.join(chunks)}0;chunk-signature={last}\r\n{trailer}\r\n"
     headers = {"x-amz-trailer": "x-amz-checksum-crc32c"} if trailer else {}
     assert await decoded(payload, wire, headers, seed) == b"a" * 66560
     forged = {wire.replace("aaaa\r", "aaab\r"), wire.replace(chunks[1], ""), "".join(chunks), wire.replace(":d81f", ":e81f")}
-    for one in forged - {wire}:
+    for forgery in forged - {wire}:
         with pytest.raises(S3Error):
-            await decoded(payload, one, headers, seed)
+            await decoded(payload, forgery, headers, seed)
 
 
 async def test_unsigned_chunks_need_their_checksum_and_their_length() -> None:
@@ -157,15 +157,15 @@ async def test_unsigned_chunks_need_their_checksum_and_their_length() -> None:
     for broken in (wire.replace("123", "321"), wire[:17], "8" + wire[1:], "f" * 999, wire + "x" * 9999):
         with pytest.raises(S3Error):
             await decoded(payload, broken, headers)
-    for broken, given in ((wire, {"x-amz-decoded-content-length": "10"}), ("1\r\na\r\n" * 2000 + "0\r\n\r\n", {})):
+    for broken, other_headers in ((wire, {"x-amz-decoded-content-length": "10"}), ("1\r\na\r\n" * 2000 + "0\r\n\r\n", {})):
         with pytest.raises(S3Error):
-            await decoded(payload, broken, given)
+            await decoded(payload, broken, other_headers)
 
 
 async def test_a_client_that_stays_cut_off_is_replaced_and_requests_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"LOOK_S": 0.001, "CUT_OFF_S": 0.005, "REQUESTS_MAX": 1}.items():
+    for name, value in {"POLL_S": 0.001, "CUT_OFF_S": 0.005, "REQUESTS_MAX": 1}.items():
         monkeypatch.setattr(tenants, name, value)
     (path := tmp_path / "keys").touch(0o600)
     path.write_text(GOOD)
@@ -189,9 +189,7 @@ async def test_a_client_that_stays_cut_off_is_replaced_and_requests_are_bounded(
 
 
 @pytest.mark.parametrize("half", ["", GOOD], ids=["empty", "without its directory"])
-async def test_a_file_of_keys_that_is_half_written_changes_no_key(
-    half: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_half_written_key_file_changes_no_key(half: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = GOOD + 'directory = "team"'
     texts = [whole, half, whole]
     (path := tmp_path / "keys").touch(0o600)
@@ -200,7 +198,7 @@ async def test_a_file_of_keys_that_is_half_written_changes_no_key(
         path.write_text(texts.pop(0) if texts else whole + GOOD.replace("[key]", "\n[new]"))
         return read_keys(path)
 
-    monkeypatch.setattr(tenants, "LOOK_S", 0.001)
+    monkeypatch.setattr(tenants, "POLL_S", 0.001)
     monkeypatch.setattr(tenants, "read_keys", read)
     table = tenants.Tenants(path, Mock(), Mock())
     running, first = asyncio.create_task(table.run()), table.get("key")
@@ -229,7 +227,10 @@ def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None
 
 @contextlib.asynccontextmanager
 async def served(other: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]:
-    """A server that reads a body and answers without end, and a function that sends it bytes on a new connection."""
+    """Yield a server, and a function that sends it bytes on a new connection.
+
+    Unless `other` replaces the application, the server reads the request body and sends an endless response.
+    """
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         with contextlib.suppress(FsError):
@@ -247,9 +248,9 @@ async def served(other: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]
         running = asyncio.create_task(server.serve([listening]))
 
         def connect(data: bytes) -> socket.socket:
-            made = stack.enter_context(socket.create_connection(listening.getsockname()))
-            made.sendall(data)
-            return made
+            connection = stack.enter_context(socket.create_connection(listening.getsockname()))
+            connection.sendall(data)
+            return connection
 
         await until(lambda: server.started)
         yield server, connect
@@ -266,7 +267,7 @@ async def test_a_client_that_stalls_loses_its_connection(sent: bytes, monkeypatc
     monkeypatch.setattr(serving, "SILENCE_S", 0.05)
     ended: list[object] = []
     lost = serving._Connection.connection_lost  # noqa: SLF001
-    monkeypatch.setattr(serving._Connection, "connection_lost", lambda *words: ended.append(lost(*words)))  # noqa: SLF001
+    monkeypatch.setattr(serving._Connection, "connection_lost", lambda *args: ended.append(lost(*args)))  # noqa: SLF001
     async with served() as (_, connect):
         connect(sent)
         await until(lambda: ended, "the end of the connection")
@@ -282,23 +283,25 @@ async def test_idle_connections_make_room_for_new_ones(monkeypatch: pytest.Monke
         await let_pass_async(0.01, "timers count in milliseconds")
         new = connect(f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         busy.sendall(b"x")
-        assert [await asyncio.to_thread(one.recv, 12) for one in (new, busy, idle)] == [b"HTTP/1.1 200"] * 2 + [b""]
+        assert [await asyncio.to_thread(connection.recv, 12) for connection in (new, busy, idle)] == [b"HTTP/1.1 200"] * 2 + [
+            b""
+        ]
 
 
 CHUNKED = f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n".encode()
 
 
-async def test_chunks_that_nobody_asks_for_are_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unread_chunked_body_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     events: list[object] = []
     parse = h11.Connection.next_event
     monkeypatch.setattr(h11.Connection, "next_event", lambda parser: events.append(parse(parser)) or events[-1])
     async with served() as (_, connect):
         answer = await asyncio.to_thread(connect(CHUNKED + b"\r\n" + b"1\r\na\r\n" * 100).recv, 1000)
     assert b"connection: close" in answer
-    assert not any(isinstance(one, h11.Data) for one in events)
+    assert not any(isinstance(event, h11.Data) for event in events)
 
 
-async def test_a_body_with_two_lengths_hides_no_second_request() -> None:
+async def test_a_body_with_two_lengths_cannot_smuggle_a_second_request() -> None:
     async with served() as (_, connect):
         answer = await asyncio.to_thread(connect(CHUNKED + b"Content-Length: 99\r\n\r\n0\r\n\r\n" + HEAD).recv, 1000)
     assert answer.startswith(b"HTTP/1.1 400 ")
@@ -319,7 +322,7 @@ async def test_a_broken_chunk_after_the_answer_logs_no_traceback(monkeypatch: py
     assert not logged.called
 
 
-def test_a_gateway_takes_all_the_descriptors_that_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gateway_raises_its_descriptor_limit_to_the_hard_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
     monkeypatch.setattr(resource, "setrlimit", changed := Mock())
     serving.configure(Mock(), None, None)

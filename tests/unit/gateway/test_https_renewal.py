@@ -1,4 +1,4 @@
-"""The gateways and the dashboard take a renewed certificate while they run."""
+"""The gateways and the dashboard pick up a renewed certificate while they run."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ async def test_a_renewed_certificate_is_used_once_its_key_is_there(tmp_path: Pat
     cert, key = tmp_path / "old.crt", tmp_path / "old.key"
     context = web_server.configure(Starlette(), cert, key).ssl
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", ssl=context) as server:
-        for path, text, shown in ((cert, new[:99], old), (cert, new, old), (key, (tmp_path / "new.key").read_text(), new)):
+        for path, text, expected in ((cert, new[:99], old), (cert, new, old), (key, (tmp_path / "new.key").read_text(), new)):
             path.write_text(text)
-            assert await asyncio.to_thread(ssl.get_server_certificate, server.sockets[0].getsockname()) == shown
+            assert await asyncio.to_thread(ssl.get_server_certificate, server.sockets[0].getsockname()) == expected

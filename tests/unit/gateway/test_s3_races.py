@@ -1,4 +1,4 @@
-"""Two gateways change neighbouring keys at the same time."""
+"""Two gateways change neighboring keys at the same time."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from tests.kit.servers.local_volume import local_volume
 
 @pytest.mark.full
 @pytest.mark.parametrize("after", ["make_directory", "attribute"])
-async def test_a_directorys_key_outlasts_a_key_below_it_that_is_put_or_deleted_meanwhile(
+async def test_a_directory_key_survives_a_concurrent_put_or_delete_below_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: str
 ) -> None:
     async def step_and_put(*arguments: Any) -> Any:
         result = await step(*arguments)
-        monkeypatch.setattr(one.tree, after, step)
+        monkeypatch.setattr(bucket.tree, after, step)
         await other.put_directory(b"put/", {})
         return result
 
     async with local_volume(tmp_path) as volume:
-        one, other = [Bucket(Tree(await volume.client()), b"bucket", ()) for _ in range(2)]
-        step = getattr(one.tree, after)
-        monkeypatch.setattr(one.tree, after, step_and_put)
+        bucket, other = [Bucket(Tree(await volume.client()), b"bucket", ()) for _ in range(2)]
+        step = getattr(bucket.tree, after)
+        monkeypatch.setattr(bucket.tree, after, step_and_put)
         for key in (b"put/below", b"implicit/below"):
-            with await one.unnamed(key) as file:
-                await one.publish(file, key, ObjectRecord("etag"), always)
-            await one.delete(key, always)
+            with await bucket.unnamed(key) as file:
+                await bucket.publish(file, key, ObjectRecord("etag"), always)
+            await bucket.delete(key, always)
         assert [*await other.tree.members(await other.directory(), 2)] == [b"put"]

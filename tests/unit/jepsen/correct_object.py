@@ -1,7 +1,7 @@
-"""Histories of objects that are correct: processes that ask at random moments, each operation taking effect at one moment in
-between.
+"""Generate histories of correct objects. Processes invoke operations at random times, and each takes effect atomically between
+its call and its return.
 
-Some are given up: those have no known outcome, and take effect before that, much later, or never.
+Some operations time out. Their outcome is unknown: they take effect before the timeout, much later, or never.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from jepsen.history import FAIL, INFO, OK, Operation
 
-#: What a process asks next: op, key, value. And what the object answers: a result, or Refused.
+#: Choose returns a process's next (op, key, value). Apply returns the object's result, or raises Refused.
 Choose = Callable[[random.Random, int], tuple[str, str, Any]]
 Apply = Callable[[Operation], Any]
 
@@ -27,7 +27,7 @@ class Refused(Exception):
 class _Process:
     number: int
     client: int
-    asked: Operation | None = None
+    pending: Operation | None = None
     answer: tuple[str, Any] | None = None
 
 
@@ -36,40 +36,40 @@ class Run:
     seed: int
     processes: int = 4
     clients: int = 2
-    lost: float = 0.05  # the share of operations that are given up
-    made: list[Operation] = field(default_factory=list)
+    lost: float = 0.05  # the share of operations that time out
+    operations: list[Operation] = field(default_factory=list)
 
     def history(self, count: int, choose: Choose, apply: Apply) -> list[Operation]:
-        """`count` operations, by the time of their call."""
+        """Return a history of at least `count` operations, sorted by the time of their call."""
         rng, now = random.Random(self.seed), 0.0
         limbo: list[Operation] = []
         processes = [_Process(number, number % self.clients) for number in range(self.processes)]
-        while len(self.made) < count:
+        while len(self.operations) < count:
             now += 1.0
             if limbo and rng.random() < 0.05:
                 _try(apply, limbo.pop(rng.randrange(len(limbo))))
             process = rng.choice(processes)
-            if process.asked is None:
+            if process.pending is None:
                 op, key, value = choose(rng, process.number)
-                process.asked = Operation(process.client, process.number, op, key, value, None, INFO, now, inf)
-            elif rng.random() < self.lost / 2:  # at each of its two moments
+                process.pending = Operation(process.client, process.number, op, key, value, None, INFO, now, inf)
+            elif rng.random() < self.lost / 2:  # half before the operation takes effect, and half afterwards
                 if process.answer is None:
-                    limbo.append(process.asked)
+                    limbo.append(process.pending)
                 self._end(process, INFO, "no answer", inf)
                 process.number += 1000
             elif process.answer is None:
-                process.answer = _try(apply, process.asked)
+                process.answer = _try(apply, process.pending)
             else:
                 self._end(process, *process.answer, now)
         for process in processes:
-            if process.asked is not None:  # the history ends here, and nobody waits for it
+            if process.pending is not None:  # still pending when the history ends
                 self._end(process, INFO, "no answer", inf)
-        return sorted(self.made, key=lambda operation: operation.called)
+        return sorted(self.operations, key=lambda operation: operation.called)
 
     def _end(self, process: _Process, kind: Any, result: Any, returned: float) -> None:
-        assert process.asked is not None
-        self.made.append(replace(process.asked, kind=kind, result=result, returned=returned))
-        process.asked = process.answer = None
+        assert process.pending is not None
+        self.operations.append(replace(process.pending, kind=kind, result=result, returned=returned))
+        process.pending = process.answer = None
 
 
 def _try(apply: Apply, operation: Operation) -> tuple[str, Any]:
@@ -80,7 +80,7 @@ def _try(apply: Apply, operation: Operation) -> tuple[str, Any]:
 
 
 def altered(history: list[Operation], which: Callable[[Operation], bool], rng: random.Random, **change: Any) -> list[Operation]:
-    """The same with one operation changed."""
-    found = [number for number, operation in enumerate(history) if which(operation)]
-    number = rng.choice(found)
+    """Return `history` with `change` applied to a random operation for which `which` is true."""
+    candidates = [number for number, operation in enumerate(history) if which(operation)]
+    number = rng.choice(candidates)
     return [*history[:number], replace(history[number], **change), *history[number + 1 :]]

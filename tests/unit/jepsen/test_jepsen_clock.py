@@ -1,4 +1,4 @@
-"""A clock that the lab sets is what a process reads, and the lab learns that it did."""
+"""A process reads the clock that the lab has set, and the lab can verify that it did."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from jepsen.clock import Clock, off_s
 
-#: The true monotonic clock is the machine's, also for this process: what is off is what is seen.
+#: The true monotonic clock is the same for all processes, so any difference from the test's clock is the injected skew.
 READER = """
 import sys, time
 for line in sys.stdin:
@@ -33,19 +33,19 @@ def test_a_process_reads_the_clock_that_was_set(tmp_path: Path, module: str) -> 
         assert child.stdin is not None
         assert child.stdout is not None
 
-        def wrong() -> list[float]:
-            """How far each clock is off, as the process sees it."""
+        def skews() -> list[float]:
+            """Return the skew of each clock in the child process, in seconds."""
             assert child.stdin is not None
             assert child.stdout is not None
             child.stdin.write("\n")
             child.stdin.flush()
-            told = [float(word) for word in child.stdout.readline().split()]
+            readings = [float(word) for word in child.stdout.readline().split()]
             now = [time.time()] * 2 + [time.monotonic()] * 2
-            return [one - true for one, true in zip(told, now, strict=True)]
+            return [reading - true for reading, true in zip(readings, now, strict=True)]
 
-        assert max(map(abs, wrong())) < 1
+        assert max(map(abs, skews())) < 1
         clock.set(3600.0, 1.0)
-        day, day_ns, steady, steady_ns = wrong()
+        day, day_ns, steady, steady_ns = skews()
         assert day == pytest.approx(3600, abs=1)
         assert day_ns == pytest.approx(3600, abs=1)
         assert max(abs(steady), abs(steady_ns)) < 1, "a jump is of the time of day only"
@@ -53,7 +53,7 @@ def test_a_process_reads_the_clock_that_was_set(tmp_path: Path, module: str) -> 
         child.stdin.close()
 
 
-def test_another_rate_goes_on_from_where_the_clock_is() -> None:
+def test_changing_the_clock_rate_keeps_the_accumulated_skew() -> None:
     fast = (0.0, 2.0, 100.0, 0.0)
     assert off_s(fast, 100.0) == 0
     assert off_s(fast, 110.0) == 10

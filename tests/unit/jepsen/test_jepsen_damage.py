@@ -1,4 +1,4 @@
-"""Bits that the lab flips are where they hurt, and are found out by those who read them; torn writes are cut off."""
+"""The lab's bit flips hit live data and are detected on reading, and its torn writes are truncated."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from keelfs.raft.log.recovery import recover
 
 
 def log_of(data: Path, count: int) -> bytes:
-    """A node's log with so many entries; whose it is."""
+    """Write a node's log with `count` entries, and return the log's owner."""
     disk = RealDisk()
     identity = load_or_create(disk, str(data))
     raft_log = RaftLog.open(str(data), disk=disk, identity=identity, state_index=0)
@@ -32,7 +32,7 @@ def log_of(data: Path, count: int) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_flipped_bit_of_a_log_is_found_out(tmp_path: Path, seed: int) -> None:
+def test_a_flipped_bit_in_the_log_is_detected(tmp_path: Path, seed: int) -> None:
     owner = log_of(tmp_path, 5)
     damage.flip_log(tmp_path, random.Random(seed))
     with pytest.raises(LogCorrupt):
@@ -40,7 +40,7 @@ def test_a_flipped_bit_of_a_log_is_found_out(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.full
-def test_a_write_that_landed_in_part_is_cut_off_and_nothing_else(tmp_path: Path) -> None:
+def test_recovery_truncates_a_torn_write_and_nothing_else(tmp_path: Path) -> None:
     disk, landed = RealDisk(), 0
     for seed in range(30):
         data, count = tmp_path / str(seed), seed % 4
@@ -55,8 +55,8 @@ def test_a_write_that_landed_in_part_is_cut_off_and_nothing_else(tmp_path: Path)
     assert landed > 20
 
 
-def test_a_log_that_is_too_short_is_left_alone(tmp_path: Path) -> None:
-    """Its last entries cannot be told from a write that was torn."""
+def test_no_bit_is_flipped_in_a_log_that_is_too_short(tmp_path: Path) -> None:
+    """Damage to the last entries cannot be distinguished from a torn write."""
     log_of(tmp_path, 1)
     with pytest.raises(NoEffect, match="too few"):
         damage.flip_log(tmp_path, random.Random(1))

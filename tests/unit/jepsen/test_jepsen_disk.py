@@ -1,4 +1,4 @@
-"""The lab's disks do what they are asked to: what was not synced is gone, a failed one is read-only, a frozen one waits."""
+"""The lab's disk faults work: a power loss discards unsynced data, a failed disk is read-only, and a frozen disk blocks."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ pytestmark = pytest.mark.needs("disks")
 
 @pytest.fixture
 def drive(home: Path) -> Iterator[Disk]:
-    made = Disk(home / "drive")
-    made.make()
-    yield made
+    disk = Disk(home / "drive")
+    disk.make()
+    yield disk
     unmount(home)
 
 
-def test_a_power_loss_takes_what_was_not_synced(drive: Disk) -> None:
+def test_a_power_loss_discards_unsynced_data(drive: Disk) -> None:
     drive.prepare_witnesses()
     with open(drive.place / "synced", "wb") as file:
         file.write(b"x" * 5000)
@@ -38,7 +38,7 @@ def test_a_power_loss_takes_what_was_not_synced(drive: Disk) -> None:
     assert not drive.read_only
 
 
-def test_a_disk_comes_back_although_another_namespace_has_copied_its_mount(drive: Disk) -> None:
+def test_a_disk_remounts_although_another_namespace_has_copied_its_mount(drive: Disk) -> None:
     holder = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; cat"]
     with subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         other.stdout.readline()
@@ -46,23 +46,23 @@ def test_a_disk_comes_back_although_another_namespace_has_copied_its_mount(drive
         assert drive.lose_power()
 
 
-def test_a_power_loss_after_a_failure_finds_its_own_witnesses(drive: Disk) -> None:
+def test_a_power_loss_after_a_disk_failure_ignores_stale_witness_files(drive: Disk) -> None:
     drive.prepare_witnesses()
     sync_file_system(drive.place)
     assert not drive.lose_power()
-    drive.fail()  # what was removed a moment ago is there again
+    drive.fail()  # the witness files that were just removed reappear
     drive.remount()
     drive.prepare_witnesses()
     assert drive.lose_power()
 
 
-def test_a_power_loss_that_takes_nothing_is_told(drive: Disk) -> None:
+def test_a_power_loss_reports_when_it_lost_nothing(drive: Disk) -> None:
     drive.prepare_witnesses()
     sync_file_system(drive.place)
     assert not drive.lose_power()
 
 
-def test_a_failed_disk_is_read_only_until_it_was_checked(drive: Disk) -> None:
+def test_a_failed_disk_is_read_only_until_it_is_remounted(drive: Disk) -> None:
     (drive.place / "file").write_text("there")
     sync_file_system(drive.place)
     drive.fail()
@@ -72,7 +72,7 @@ def test_a_failed_disk_is_read_only_until_it_was_checked(drive: Disk) -> None:
     assert (drive.place / "file").read_text() == "there"
 
 
-def test_a_full_disk_has_the_space_that_is_left(drive: Disk) -> None:
+def test_a_filled_disk_has_only_the_requested_space_left(drive: Disk) -> None:
     drive.fill(leave=1 << 20)
     assert drive.full
     assert drive.free_bytes <= 1 << 20
@@ -83,7 +83,7 @@ def test_a_full_disk_has_the_space_that_is_left(drive: Disk) -> None:
     assert drive.free_bytes > 1 << 30
 
 
-def test_who_writes_to_a_disk_that_stands_still_waits(drive: Disk) -> None:
+def test_a_write_to_a_frozen_disk_blocks_until_the_thaw(drive: Disk) -> None:
     drive.freeze()
     done = threading.Event()
     writer = threading.Thread(target=lambda: (drive.write_s(), done.set()))

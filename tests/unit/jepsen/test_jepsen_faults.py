@@ -1,4 +1,4 @@
-"""Faults have to show that they did something, and the nemeses ask for what they need."""
+"""Each fault must provide evidence of its effect, and each nemesis must declare what its faults need."""
 
 from __future__ import annotations
 
@@ -13,39 +13,41 @@ import pytest
 from jepsen.cluster import wait_for
 from jepsen.disk import Disk
 from jepsen.faults import disks
-from jepsen.faults.fault import Fault, NoEffect, told
+from jepsen.faults.fault import Fault, NoEffect, describe_effects
 from jepsen.janitor import unmount
 from jepsen.nemeses import NEMESES
 from jepsen.programs import Program
 from jepsen.run import Plan, hosts, suits
 
 
-def test_a_fault_is_told_with_its_evidence() -> None:
-    assert told([Fault("n1", lambda: "dead")]) == "n1 (dead)"
+def test_a_fault_is_reported_with_its_evidence() -> None:
+    assert describe_effects([Fault("n1", lambda: "dead")]) == "n1 (dead)"
 
 
 def test_one_fault_may_hide_another() -> None:
-    """No packet of a dead node is lost."""
+    """Packet loss leaves no evidence if the node is dead."""
     faults = [Fault("n1", lambda: "dead"), Fault("10% of all packets", lambda: "")]
-    assert told(faults) == "n1 (dead); 10% of all packets (hidden by the others)"
+    assert describe_effects(faults) == "n1 (dead); 10% of all packets (hidden by the others)"
 
 
-def test_a_fault_without_evidence_is_none() -> None:
+def test_faults_without_any_evidence_raise_no_effect() -> None:
     with pytest.raises(NoEffect, match="n1; n2"):
-        told([Fault("n1", lambda: ""), Fault("n2", lambda: "")])
+        describe_effects([Fault("n1", lambda: ""), Fault("n2", lambda: "")])
 
 
-def test_a_nemesis_brings_what_its_faults_need() -> None:
-    """`mixed` may have each fault of the others, so it needs what they need."""
+def test_a_nemesis_declares_the_needs_of_all_its_faults() -> None:
+    """`mixed` may inject the faults of any other nemesis, so it has all their needs."""
     for nemesis in NEMESES.values():
         for fault in nemesis.faults:
             alone = [other for other in NEMESES.values() if fault in other.faults and other.at_once == 1]
             needs = [(other.needs.disks, other.needs.clocks, other.needs.store, other.needs.spare) for other in alone]
-            mine = (nemesis.needs.disks, nemesis.needs.clocks, nemesis.needs.store, nemesis.needs.spare)
-            assert any(all(has or not need for has, need in zip(mine, each, strict=True)) for each in needs), fault.__name__
+            declared = (nemesis.needs.disks, nemesis.needs.clocks, nemesis.needs.store, nemesis.needs.spare)
+            assert any(all(has or not need for has, need in zip(declared, required, strict=True)) for required in needs), (
+                fault.__name__
+            )
 
 
-def test_an_unused_store_or_mirror_is_not_reported_as_broken() -> None:
+def test_store_and_mirror_faults_suit_only_workloads_that_use_them() -> None:
     assert suits("appends", "mixed-store")
     assert not suits("register", "store")
     assert suits("mirrors", "mirror")
@@ -67,30 +69,30 @@ class Machines:
 
 @pytest.mark.needs("disks")
 def test_a_disk_that_has_failed_can_still_lose_power(home: Path) -> None:
-    """The second fault has no witness on it: the harness had died of that."""
+    """Regression: the harness crashed, because the second fault had no witness file on the failed disk."""
     cluster: Any = Machines(home)
     try:
         for disk in cluster.disks.values():
             disk.make()
-        assert told([disks.fail_leader_disk(cluster, "n1", random.Random(1))]) == "n1 (read-only)"
-        begun = [
+        assert describe_effects([disks.fail_leader_disk(cluster, "n1", random.Random(1))]) == "n1 (read-only)"
+        faults = [
             disks.lose_power_of_all(cluster, "n1", random.Random(1)),
             disks.stall_disks(cluster, "n1", random.Random(1)),
         ]
-        assert re.fullmatch(r"n2 \(what was not synced is gone.*\); n2 \(a write took .* s\)", told(begun))
+        assert re.fullmatch(r"n2 \(unsynced data was lost.*\); n2 \(a write took .* s\)", describe_effects(faults))
         with pytest.raises(NoEffect):
-            told([disks.stall_leader_disk(cluster, "n1", random.Random(1))])
+            describe_effects([disks.stall_leader_disk(cluster, "n1", random.Random(1))])
     finally:
         unmount(home)
 
 
-def test_a_program_that_is_dead_does_not_stand_still(tmp_path: Path) -> None:
+def test_a_killed_program_is_not_reported_as_stopped(tmp_path: Path) -> None:
     """Its entry in /proc is gone."""
     ready = "import os, sys, time; os.write(int(sys.argv[-1]), b'ready\\n'); os.close(int(sys.argv[-1])); time.sleep(100)"
     program = Program((), tmp_path / "log", module=("-c", ready))
     program.start()
     assert not program.stopped
-    program.tell(signal.SIGSTOP)
+    program.send_signal(signal.SIGSTOP)
     wait_for(lambda: program.stopped, "it to stand still")
     program.kill()
     assert not program.stopped

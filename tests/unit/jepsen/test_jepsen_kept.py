@@ -1,4 +1,4 @@
-"""The checker of closed files, on constructed histories; and how the workload reads files and logs for it."""
+"""The checker of closed files, on constructed histories, and how the workload reads files and logs for it."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from jepsen.workloads import closed_files
 LOST = "a closed file is in place, or was set aside and named"
 
 
-def did(client: int, op: str, key: str = "", value: Any = None, result: Any = None, kind: Kind = OK) -> Operation:
+def operation(client: int, op: str, key: str = "", value: Any = None, result: Any = None, kind: Kind = OK) -> Operation:
     return Operation(client, 0, op, key, value, result, kind, 0.0, 1.0)
 
 
 def close(client: int, mark: str, kind: Kind = OK) -> Operation:
-    return did(client, kept.CLOSE, "d/f", mark, kind=kind)
+    return operation(client, kept.CLOSE, "d/f", mark, kind=kind)
 
 
 def look(mark: str | None, client: int = 0) -> Operation:
-    return did(client, kept.LOOK, result={"d/f": mark} if mark else {})
+    return operation(client, kept.LOOK, result={"d/f": mark} if mark else {})
 
 
 def aside(client: int, mark: str, path: str = "d/f") -> Operation:
-    return did(client, kept.ASIDE, result=[[path, "/somewhere", mark]])
+    return operation(client, kept.ASIDE, result=[[path, "/somewhere", mark]])
 
 
-CONFLICT = [close(0, "a"), did(1, kept.RIVAL, "d/f"), close(1, "b")]
+CONFLICT = [close(0, "a"), operation(1, kept.RIVAL, "d/f"), close(1, "b")]
 HISTORIES = {
     "in place": ([close(0, "a"), look("a")], set()),
     "overwritten by its author": ([close(0, "a"), close(0, "b"), look("b")], set()),
@@ -54,21 +54,23 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("name", HISTORIES)
-def test_the_checker_finds_exactly_the_broken_laws(name: str) -> None:
+def test_the_closed_file_checker_reports_exactly_the_violated_laws(name: str) -> None:
     history, laws = HISTORIES[name]
-    assert {one.law for one in kept.check(history)} == laws
+    assert {violation.law for violation in kept.check(history)} == laws
 
 
-def test_without_a_last_look_nothing_is_decided() -> None:
+def test_the_closed_file_checker_is_undecided_without_a_final_read() -> None:
     with pytest.raises(Undecided):
         kept.check([close(0, "a")])
 
 
-def test_the_places_in_a_log_are_read(tmp_path: Path) -> None:
+def test_set_aside_files_are_found_through_the_mounts_log(tmp_path: Path) -> None:
     whole = closed_files._contents("0-1-2:100")  # noqa: SLF001
     (tmp_path / "a b").write_bytes(whole)
     (tmp_path / "short").write_bytes(whole[:50])
     lines = [f"12:00 [warning] set aside /d/f as {tmp_path}/{name}: why: so\n" for name in ("a b", "short", "none")]
     (tmp_path / "log").write_text("".join(lines))
-    found = closed_files._aside(tmp_path / "log")  # noqa: SLF001
-    assert [(path, mark) for path, _, mark in found] == [("d/f", one) for one in ("0-1-2:100", "50 other bytes", kept.MISSING)]
+    set_aside = closed_files._set_aside_files(tmp_path / "log")  # noqa: SLF001
+    assert [(path, mark) for path, _, mark in set_aside] == [
+        ("d/f", mark) for mark in ("0-1-2:100", "50 other bytes", kept.MISSING)
+    ]

@@ -1,4 +1,4 @@
-"""The linearizability checker: it agrees with trying all orders, accepts what correct objects did, and finds what is wrong."""
+"""The linearizability checker agrees with a brute-force search, accepts correct histories, and detects violations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OPS = ("get", "get", "set", "create", "replace", "remove")
 
 
 class Attributes:
-    """What setxattr(2) does, as a dict."""
+    """A model of setxattr(2), backed by a dict."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -34,26 +34,30 @@ class Attributes:
         op = rng.choice(OPS)
         return op, f"k{rng.randrange(2)}", None if op in ("get", "remove") else rng.randrange(10**9)
 
-    def apply(self, asked: Operation) -> Any:
-        values, key = self.values, asked.key
-        if asked.op == "get":
+    def apply(self, operation: Operation) -> Any:
+        values, key = self.values, operation.key
+        if operation.op == "get":
             return values.get(key)
-        if asked.op in ("create", "replace", "remove") and (key in values) is (asked.op == "create"):
+        if operation.op in ("create", "replace", "remove") and (key in values) is (operation.op == "create"):
             return False
-        if asked.op == "remove":
+        if operation.op == "remove":
             del values[key]
         else:
-            values[key] = asked.value
-        return None if asked.op == "set" else True
+            values[key] = operation.value
+        return None if operation.op == "set" else True
 
 
-def by_all_orders(operations: Sequence[Operation], model: Any, initial: Hashable) -> bool:
-    """The definition: some order of all that returned and some of the others, which keeps who was before whom, is possible."""
-    sure = [operation for operation in operations if operation.known]
-    unsure = [operation for operation in operations if not operation.known]
-    for count in range(len(unsure) + 1):
-        for some in itertools.combinations(unsure, count):
-            for order in itertools.permutations([*sure, *some]):
+def is_linearizable(operations: Sequence[Operation], model: Any, initial: Hashable) -> bool:
+    """Decide by brute force whether a history is linearizable.
+
+    It is if the completed operations, and some subset of the others, have an order that respects real time and that the model
+    allows.
+    """
+    completed = [operation for operation in operations if operation.known]
+    indeterminate = [operation for operation in operations if not operation.known]
+    for count in range(len(indeterminate) + 1):
+        for subset in itertools.combinations(indeterminate, count):
+            for order in itertools.permutations([*completed, *subset]):
                 if any(later.returned < sooner.called for sooner, later in itertools.combinations(order, 2)):
                     continue
                 state: Any = initial
@@ -69,7 +73,7 @@ def by_all_orders(operations: Sequence[Operation], model: Any, initial: Hashable
 @st.composite
 def small_histories(draw: st.DrawFn) -> list[Operation]:
     """Up to six operations on one attribute, with answers that may be wrong."""
-    made = []
+    operations = []
     moments = draw(st.permutations(range(12)))
     for number in range(draw(st.integers(1, 6))):
         called, returned = sorted(moments[2 * number : 2 * number + 2])
@@ -84,22 +88,22 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
             result = draw(st.booleans())
         if kind == INFO and op == "get":
             continue
-        made.append(Operation(0, number, op, "k", value, result, kind, float(called), float(returned)))
-    return sorted(made, key=lambda operation: operation.called)
+        operations.append(Operation(0, number, op, "k", value, result, kind, float(called), float(returned)))
+    return sorted(operations, key=lambda operation: operation.called)
 
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
+def test_the_linearizability_checker_agrees_with_brute_force(budget: Budget) -> None:
     @settings(max_examples=100)
     @given(small_histories())
     def check(history: list[Operation]) -> None:
         model = Register()
         for initial in (model.initial, model.anything):
-            expected = by_all_orders(history, model, initial)
+            expected = is_linearizable(history, model, initial)
             assert (linearizable.search(history, model, initial) is None) is expected
-        found = linearizable.check(history, model)
-        assert bool(found) is not by_all_orders(history, model, model.initial)
+        violations = linearizable.check(history, model)
+        assert bool(violations) is not is_linearizable(history, model, model.initial)
 
     budget.run_property(check)
 
@@ -107,7 +111,7 @@ def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
 @pytest.mark.full
 @settings(max_examples=25)
 @given(st.integers(0, 2**32), st.integers(2, 8), st.sampled_from([0.0, 0.05, 0.2]))
-def test_what_a_correct_object_did_is_accepted(seed: int, processes: int, lost: float) -> None:
+def test_the_history_of_a_correct_register_is_linearizable(seed: int, processes: int, lost: float) -> None:
     attributes = Attributes()
     history = Run(seed, processes, lost=lost).history(300, attributes.choose, attributes.apply)
     assert linearizable.check(history, Register()) == []
@@ -116,8 +120,8 @@ def test_what_a_correct_object_did_is_accepted(seed: int, processes: int, lost: 
 @pytest.mark.full
 @settings(max_examples=25)
 @given(st.integers(0, 2**32))
-def test_a_stale_read_is_found_and_its_window_is_small(seed: int) -> None:
-    """One read late in the history gets what was there long before."""
+def test_a_stale_read_is_detected_with_a_short_counterexample(seed: int) -> None:
+    """A read at the end of the history returns a value that was overwritten long before."""
     rng, attributes = random.Random(seed), Attributes()
     history = Run(seed, lost=0.02).history(400, attributes.choose, attributes.apply)
     settled = max(operation.called for operation in history) + 10
@@ -129,7 +133,7 @@ def test_a_stale_read_is_found_and_its_window_is_small(seed: int) -> None:
     assert stale in violation.evidence
     assert fresh in violation.evidence
     assert len(violation.evidence) <= 40
-    # What is shown is wrong by itself, whatever was there before.
+    # The evidence alone is not linearizable, whatever the initial value.
     assert linearizable.search(violation.evidence, Register(), Register.anything) is not None
 
 
@@ -141,36 +145,36 @@ def read(value: int | None, called: float, returned: float) -> Operation:
     return Operation(0, int(called), "get", "k", None, value, OK, called, returned)
 
 
-def test_a_lost_write_may_show_late_but_once() -> None:
+def test_an_unanswered_write_may_take_effect_late_but_only_once() -> None:
     lost, other = write(1, 0), write(2, 1, 2)
     assert linearizable.check([lost, other, read(2, 3, 4), read(1, 5, 6)], Register()) == []
     assert linearizable.check([lost, other, read(1, 3, 4), read(2, 5, 6)], Register())
 
 
-def test_many_lost_writes_do_not_multiply() -> None:
+def test_many_unanswered_writes_do_not_blow_up_the_search() -> None:
     lost = [write(number, number) for number in range(200)]
     after = [operation for number in range(50) for operation in (write(-number - 1, 1000 + 4 * number, 1001 + 4 * number),)]
     assert linearizable.check([*lost, *after, read(7, 2000, 2001)], Register(), configurations_max=60_000) == []
 
 
-def test_memory_is_bounded() -> None:
+def test_the_linearizability_search_is_undecided_beyond_its_memory_limit() -> None:
     together = [write(number, 0, 100) for number in range(20)]
     with pytest.raises(Undecided):
         linearizable.check([*together, read(3, 101, 102)], Register(), configurations_max=1000)
 
 
 @pytest.mark.full
-def test_an_entry_is_in_one_place() -> None:
+def test_the_place_model_allows_an_entry_in_only_one_directory() -> None:
     class Directories:
         place = "a"
 
         def choose(self, rng: random.Random, process: int) -> tuple[str, str, Any]:
             return "move", "e", rng.sample(("a", "b", "c"), 2)
 
-        def apply(self, asked: Operation) -> None:
-            if self.place != asked.value[0]:
+        def apply(self, operation: Operation) -> None:
+            if self.place != operation.value[0]:
                 raise Refused("ENOENT")
-            self.place = asked.value[1]
+            self.place = operation.value[1]
 
     for seed in range(30):
         directories = Directories()
@@ -180,14 +184,14 @@ def test_an_entry_is_in_one_place() -> None:
         assert linearizable.check([*history, find], Place("a")) == []
         # Moves of unknown outcome may still happen, so only two places at once are certainly wrong.
         assert linearizable.check([*history, replace(find, result="a+b")], Place("a")), seed
-        # Twice from the same place, and nobody has put it back: as when a server forgets that it has answered.
+        # A move succeeds from a place where the entry is not, as when a server applies a request twice.
         twice = replace(find, op="move", value=["x", "y"], result=None)
         assert linearizable.check([*history, twice], Place("a")), seed
 
 
 @pytest.mark.full
 def test_a_long_history_takes_few_steps_for_each_operation() -> None:
-    """On 100 keys, as a long run has them."""
+    """The history has 100 keys, like that of a long run."""
     attributes = Attributes()
 
     def choose(rng: random.Random, process: int) -> tuple[str, str, Any]:

@@ -11,10 +11,10 @@ from jepsen.run import Plan, hosts, suits
 
 
 @pytest.mark.parametrize(
-    ("found", "said"), [(b"abc", RIGHT), (b"abd", "a wrong byte at 102"), (b"ab", "2 bytes instead of 3")], ids=str
+    ("data", "expected"), [(b"abc", RIGHT), (b"abd", "a wrong byte at 102"), (b"ab", "2 bytes instead of 3")], ids=str
 )
-def test_a_read_reports_its_first_difference(found: bytes, said: str) -> None:
-    assert difference(found, b"abc", 100) == said
+def test_a_read_reports_its_first_difference(data: bytes, expected: str) -> None:
+    assert difference(data, b"abc", 100) == expected
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_wrong_and_late_reads_are_violations(nemesis: str, result: str, seconds:
     assert [violation.law for violation in judge(history).violations] == laws
 
 
-def test_only_a_workload_with_a_group_meets_the_faults_of_members() -> None:
+def test_cache_group_faults_suit_only_workloads_with_a_cache_group() -> None:
     assert suits("models", "group")
     assert not suits("versions", "group")
     assert hosts(Plan("models", "mixed")).caches

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from jepsen import object_server
-from jepsen.object_server import Troubled
+from jepsen.object_server import FaultInjector
 
 TIMES = 60
 
 
 class Store:
-    """The application behind the trouble, and the connection of who asks."""
+    """Acts both as the application behind the fault injector and as the client's socket."""
 
     def __init__(self, home: Path) -> None:
         self.trouble = home / "trouble"
@@ -24,7 +24,7 @@ class Store:
         self.met.touch()
         self.done = 0
         self.closed = 0
-        self.app = Troubled(self._answer, self.trouble)
+        self.app = FaultInjector(self._answer, self.trouble)
 
     def _answer(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         self.done += 1
@@ -35,9 +35,9 @@ class Store:
         self.closed += 1
 
     def ask(self) -> str:
-        told: list[str] = []
-        b"".join(self.app({"werkzeug.socket": self}, lambda status, headers: told.append(status)))
-        return told[0]
+        statuses: list[str] = []
+        b"".join(self.app({"werkzeug.socket": self}, lambda status, headers: statuses.append(status)))
+        return statuses[0]
 
 
 @pytest.fixture
@@ -45,36 +45,36 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path)
 
 
-def test_a_healthy_one(store: Store) -> None:
+def test_a_healthy_store_answers_every_request(store: Store) -> None:
     assert {store.ask() for _ in range(TIMES)} == {"200 OK"}
     assert store.met.stat().st_size == 0
 
 
-def test_one_that_refuses(store: Store) -> None:
-    """Some of what it refuses has been done."""
+def test_a_failing_store_answers_some_requests_with_503(store: Store) -> None:
+    """Some of the requests that get an error have been executed nevertheless."""
     store.trouble.write_text(object_server.ERRORS)
-    said = [store.ask() for _ in range(TIMES)]
-    refused = said.count("503 Slow Down")
+    statuses = [store.ask() for _ in range(TIMES)]
+    refused = statuses.count("503 Slow Down")
     assert 0 < refused < TIMES
     assert store.met.stat().st_size == refused
     assert TIMES - refused < store.done < TIMES
 
 
-def test_one_that_breaks_off(store: Store) -> None:
+def test_a_broken_store_closes_some_connections(store: Store) -> None:
     store.trouble.write_text(object_server.BROKEN)
     for _ in range(TIMES):
         store.ask()
     assert 0 < store.closed == store.met.stat().st_size < TIMES
 
 
-def test_one_that_stalls_until_it_is_mended(store: Store) -> None:
+def test_a_stalled_store_answers_once_the_fault_ends(store: Store) -> None:
     store.trouble.write_text(object_server.STALLS)
-    said: list[str] = []
-    asker = threading.Thread(target=lambda: said.append(store.ask()))
-    asker.start()
-    asker.join(0.3)
-    assert said == []
+    statuses: list[str] = []
+    client = threading.Thread(target=lambda: statuses.append(store.ask()))
+    client.start()
+    client.join(0.3)
+    assert statuses == []
     store.trouble.write_text("")
-    asker.join(30)
-    assert said == ["200 OK"]
+    client.join(30)
+    assert statuses == ["200 OK"]
     assert store.met.stat().st_size == 1

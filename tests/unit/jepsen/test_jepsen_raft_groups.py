@@ -1,4 +1,6 @@
-"""The harness with several Raft groups: where volumes begin, and the laws about junctions, moves and lost groups."""
+"""The harness with several Raft groups: the initial placement of volumes, and the laws about junctions, moves and
+lost groups.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from jepsen.run import Plan, crashes, hosts, suits
 from jepsen.workloads import junctions
 
 
-def done(op: str, key: str, result: Any, at: float = 0.0, client: int = 0) -> Operation:
+def ok_operation(op: str, key: str, result: Any, at: float = 0.0, client: int = 0) -> Operation:
     return Operation(client, 0, op, key, None, result, OK, at, at + 0.01)
 
 
@@ -26,42 +28,46 @@ def history(workload: str, nemesis: str, operations: Sequence[Operation], *fault
     return History({"workload": workload, "nemesis": nemesis, "problems": []}, tuple(operations), faults)
 
 
-def laws(found: History) -> list[str]:
-    return [violation.law for violation in judge(found).violations]
+def laws(recorded: History) -> list[str]:
+    return [violation.law for violation in judge(recorded).violations]
 
 
 def steady(key: str, client: int = 0, silent: range = range(0)) -> list[Operation]:
-    """One success in each second."""
-    return [done("make", f"{key}{at}", f"{key}{client}-{at}", at, client) for at in range(25) if at not in silent]
+    """Return one successful operation for each second that is not in `silent`."""
+    return [ok_operation("make", f"{key}{at}", f"{key}{client}-{at}", at, client) for at in range(25) if at not in silent]
 
 
 def test_volumes_begin_in_different_groups() -> None:
-    assert [(one.name, one.group) for one in hosts(Plan("names")).volumes] == [("main", 1)]
-    assert {one.group for one in hosts(Plan("junctions")).volumes} == {1, 2, 3}
+    assert [(volume.name, volume.group) for volume in hosts(Plan("names")).volumes] == [("main", 1)]
+    assert {volume.group for volume in hosts(Plan("junctions")).volumes} == {1, 2, 3}
     assert {hosts(Plan("names", "move", seed)).volumes[0].group for seed in range(3)} == {1, 2, 3}
     assert hosts(Plan("calls", groups=2)).volumes[0].group == 1
     assert not suits("calls", "move")
 
 
-def test_a_number_in_two_volumes_is_found() -> None:
-    made = [done("make", "main/numbers/a", 7), done("make", "second/numbers/a", 8)]
-    assert laws(history("junctions", "none", made)) == []
-    assert laws(history("junctions", "none", [*made, done("make", "third/numbers/b", 7)])) == ["numbers are unique"]
+def test_an_inode_number_used_in_two_volumes_is_a_violation() -> None:
+    creations = [ok_operation("make", "main/numbers/a", 7), ok_operation("make", "second/numbers/a", 8)]
+    assert laws(history("junctions", "none", creations)) == []
+    assert laws(history("junctions", "none", [*creations, ok_operation("make", "third/numbers/b", 7)])) == [
+        "numbers are unique"
+    ]
 
 
-def test_the_checkers_of_other_workloads_judge_each_volume() -> None:
-    [violation] = judge(history("junctions", "none", [done("keep", "third/unlinked/a", False)])).violations
+def test_the_junctions_workload_runs_the_other_checkers_on_each_volume() -> None:
+    [violation] = judge(history("junctions", "none", [ok_operation("keep", "third/unlinked/a", False)])).violations
     assert violation.what.startswith("in third: a has other contents")
 
 
 @pytest.mark.parametrize("result", [["no error"], ["EXDEV", 2, False], ["EXDEV", 1, True]])
-def test_a_link_across_a_junction_is_found(result: list[Any]) -> None:
-    assert laws(history("junctions", "none", [done("link", "across/main/third", ["EXDEV", 1, False])])) == []
-    assert laws(history("junctions", "none", [done("link", "across/main/third", result)])) == ["nothing crosses a junction"]
+def test_a_link_across_a_junction_is_a_violation(result: list[Any]) -> None:
+    assert laws(history("junctions", "none", [ok_operation("link", "across/main/third", ["EXDEV", 1, False])])) == []
+    assert laws(history("junctions", "none", [ok_operation("link", "across/main/third", result)])) == [
+        "nothing crosses a junction"
+    ]
 
 
 @pytest.mark.parametrize("op", ["rename", "link", "rename-directory"])
-def test_an_attempt_within_one_file_system_has_no_error(tmp_path: Path, op: str) -> None:
+def test_try_across_succeeds_within_one_file_system(tmp_path: Path, op: str) -> None:
     assert junctions.try_across(op, tmp_path / "a", tmp_path / "b") == ["no error"]
 
 
@@ -92,8 +98,8 @@ def test_mixed_moves_need_both_a_move_and_another_fault() -> None:
     assert [verdict(OK, OK), verdict(FAIL, OK), verdict(OK, FAIL)] == [PASS, UNDECIDED, UNDECIDED]
 
 
-def test_a_server_that_stops_at_a_bug_is_found(tmp_path: Path) -> None:
-    """One did so during a move, and the run passed."""
+def test_a_server_crash_caused_by_a_bug_is_detected_in_its_log(tmp_path: Path) -> None:
+    """Regression: a server crashed during a move, and the run still passed."""
     (tmp_path / "n1.log").write_text("keelfs: the server failed: OSError: [Errno 30] Read-only file system\n")
     (tmp_path / "n2.log").write_text("serving\nkeelfs: the server failed: TypeError: takes 1 argument\nserving\n")
     assert crashes(tmp_path) == ["n2: the server failed: TypeError: takes 1 argument"]

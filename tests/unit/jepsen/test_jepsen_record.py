@@ -1,4 +1,4 @@
-"""What is recorded of runs: once each, in lines that the tables of docs/internals/jepsen.md are made of."""
+"""Each run is recorded once, as one of the lines from which the tables of docs/internals/jepsen.md are generated."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals/jepsen.md"
 
 
 def summary(**other: Any) -> dict[str, Any]:
-    """As a run leaves it."""
+    """Return the summary.json of a run, with the fields in `other` replaced."""
     fault = {"name": "kill leader", "gap_s": 1.25, "p99_before_ms": 20.4, "p99_during_ms": None, "p99_after_ms": 90.0}
     return {
         "at": "2027-01-01T00:00:00+00:00",
@@ -34,17 +34,17 @@ def summary(**other: Any) -> dict[str, Any]:
     }
 
 
-def test_runs_add_up(tmp_path: Path) -> None:
-    """Those of another machine, too; and each is taken in once."""
+def test_recorded_runs_accumulate_without_duplicates(tmp_path: Path) -> None:
+    """The runs may come from several machines."""
     file = tmp_path / "recorded.jsonl"
     for machine, at in (("one", "2027-01-02"), ("two", "2027-01-01")):
         (tmp_path / machine / "a-run").mkdir(parents=True)
         (tmp_path / machine / "a-run" / "summary.json").write_text(json.dumps(summary(at=at)))
         record.add(tmp_path / machine, file)
-    found = record.add(tmp_path / "one", file)
-    assert [one["at"] for one in found] == ["2027-01-01", "2027-01-02"]
-    assert record.load(file) == found
-    assert found[0] == {
+    runs = record.add(tmp_path / "one", file)
+    assert [run["at"] for run in runs] == ["2027-01-01", "2027-01-02"]
+    assert record.load(file) == runs
+    assert runs[0] == {
         "at": "2027-01-01",
         "workload": "names",
         "nemesis": "kill-leader",
@@ -62,7 +62,7 @@ def test_runs_add_up(tmp_path: Path) -> None:
     }
 
 
-def test_the_tables() -> None:
+def test_the_rendered_tables_count_runs_faults_and_defects() -> None:
     broken = {"verdict": "violation", "violations": [{"law": "made is there"}]}
     runs = [
         summary(),
@@ -93,7 +93,7 @@ def test_the_summary_hides_no_failure() -> None:
     ]
 
 
-def test_the_tables_stay_between_their_marks(tmp_path: Path) -> None:
+def test_write_table_replaces_only_the_text_between_the_markers(tmp_path: Path) -> None:
     docs = tmp_path / "doc.md"
     docs.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n")
     record.write_table([], docs)
@@ -104,9 +104,9 @@ def test_the_tables_stay_between_their_marks(tmp_path: Path) -> None:
     assert "old" not in text
 
 
-def test_the_document_says_what_is_recorded() -> None:
-    """`python -m jepsen table` writes it."""
-    found = record.load()
-    assert record.render_summary(found) == DOCS.read_text().partition(f"{BEGIN}\n")[2].partition(END)[0]
-    assert {one["workload"] for one in found} <= set(WORKLOADS)
-    assert {one["nemesis"] for one in found} <= set(NEMESES)
+def test_the_jepsen_document_matches_the_recorded_runs() -> None:
+    """Update the document with `python -m jepsen table`."""
+    runs = record.load()
+    assert record.render_summary(runs) == DOCS.read_text().partition(f"{BEGIN}\n")[2].partition(END)[0]
+    assert {run["workload"] for run in runs} <= set(WORKLOADS)
+    assert {run["nemesis"] for run in runs} <= set(NEMESES)

@@ -12,24 +12,24 @@ from jepsen.checkers.verdict import Undecided
 from jepsen.history import INFO, NEMESIS, OK, Operation
 
 
-def done(op: str, key: str, called: float, took: float = 0.5) -> Operation:
-    return Operation(0, 0, op, key, None, None, OK, called, called + took)
+def ok_operation(op: str, key: str, called: float, duration: float = 0.5) -> Operation:
+    return Operation(0, 0, op, key, None, None, OK, called, called + duration)
 
 
-LOSS = replace(done("lose cluster", "", 20, 10), client=NEMESIS)
+LOSS = replace(ok_operation("lose cluster", "", 20, 10), client=NEMESIS)
 HISTORY = [
-    done(WRITE, "old", 1),
-    done(WRITE, "a", 15),
-    done(CLEAR, "old", 17),
-    done(WRITE, "beside", 17.2),
-    replace(done(WRITE, "unanswered", 19.9), kind=INFO, returned=inf),
+    ok_operation(WRITE, "old", 1),
+    ok_operation(WRITE, "a", 15),
+    ok_operation(CLEAR, "old", 17),
+    ok_operation(WRITE, "beside", 17.2),
+    replace(ok_operation(WRITE, "unanswered", 19.9), kind=INFO, returned=inf),
     LOSS,
-    done(WRITE, "after", 29),  # a mount works before the harness has noted the end of the fault
+    ok_operation(WRITE, "after", 29),  # a mount works before the harness has noted the end of the fault
 ]
 
 
 def laws(history: list[Operation], **files: str) -> list[str]:
-    return [one.law for one in check([*history, replace(done(LOOK, "", 40), result=files)])]
+    return [violation.law for violation in check([*history, replace(ok_operation(LOOK, "", 40), result=files)])]
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def laws(history: list[Operation], **files: str) -> list[str]:
         {"old": EMPTY, "a": WHOLE, "beside": WHOLE, "unanswered": WHOLE},
     ],
 )
-def test_a_recent_prefix_passes(files: dict[str, str]) -> None:
+def test_the_restore_checker_accepts_a_recent_prefix_of_the_history(files: dict[str, str]) -> None:
     assert laws(HISTORY, after=WHOLE, **files) == []
 
 
@@ -58,10 +58,10 @@ def test_a_recent_prefix_passes(files: dict[str, str]) -> None:
         ({"old": WHOLE, "invented": WHOLE, "after": WHOLE}, INTACT),
     ],
 )
-def test_each_violation_is_found(files: dict[str, str], law: str) -> None:
+def test_the_restore_checker_detects_each_kind_of_violation(files: dict[str, str], law: str) -> None:
     assert laws(HISTORY, **files) == [law]
 
 
-def test_a_run_that_could_lose_everything_decides_nothing() -> None:
+def test_the_restore_checker_is_undecided_if_no_write_had_to_survive() -> None:
     with pytest.raises(Undecided):
-        laws([done(WRITE, "a", 15), LOSS])
+        laws([ok_operation(WRITE, "a", 15), LOSS])

@@ -1,4 +1,4 @@
-"""The checker of snapshots, on constructed histories; and how the workload reads a snapshot for it."""
+"""The checker of snapshots, on constructed histories, and how the workload reads a snapshot for it."""
 
 from __future__ import annotations
 
@@ -16,30 +16,32 @@ from jepsen.history import FAIL, INFO, OK, Kind, Operation
 from jepsen.workloads.snapshots import contents_of
 
 
-def did(at: float, op: str, key: str, value: Any = None, result: Any = None, kind: Kind = OK, client: int = 0) -> Operation:
+def operation(
+    at: float, op: str, key: str, value: Any = None, result: Any = None, kind: Kind = OK, client: int = 0
+) -> Operation:
     return Operation(client, 0, op, key, value, result, kind, at, inf if kind == INFO else at + 0.01)
 
 
-def create(at: float, took: float = 0.01, kind: Kind = OK) -> Operation:
-    return replace(did(at, snapshots.CREATE, "s", kind=kind, client=1), returned=inf if kind == INFO else at + took)
+def create(at: float, duration: float = 0.01, kind: Kind = OK) -> Operation:
+    return replace(operation(at, snapshots.CREATE, "s", kind=kind, client=1), returned=inf if kind == INFO else at + duration)
 
 
 def read(*files: str, at: float = 20) -> Operation:
-    found = {"": [trees.DIRECTORY, None, None, []], **{name: [trees.FILE, 0, None, []] for name in files}}
-    return did(at, snapshots.READ, "s", result=[["d"], {"d": [sorted(found), found]}], client=1)
+    entries = {"": [trees.DIRECTORY, None, None, []], **{name: [trees.FILE, 0, None, []] for name in files}}
+    return operation(at, snapshots.READ, "s", result=[["d"], {"d": [sorted(entries), entries]}], client=1)
 
 
 def listed(*names: str) -> Operation:
-    return did(30, snapshots.LIST, "", result=list(names))
+    return operation(30, snapshots.LIST, "", result=list(names))
 
 
 #: The invariant: there is no `b` without `a`.
-CHANGES = [did(1.0, "mkdir", "d", [""]), did(1.2, "create", "d", ["a"]), did(1.4, "create", "d", ["b"])]
-SYNCED = did(1.3, trees.SYNC, "d", [""])
-DIED = did(1.5, "mkdir", "e", [""], "error: ENOTCONN", INFO)
-GOES_ON = [did(at / 2, "mkdir", f"other{at}", [""]) for at in range(3, 20)]
-WITH_OTHERS = did(20, snapshots.READ, "s", result=[["d", "other3"], read("a").result[1]])
-DELETED = did(25, snapshots.DELETE, "s")
+CHANGES = [operation(1.0, "mkdir", "d", [""]), operation(1.2, "create", "d", ["a"]), operation(1.4, "create", "d", ["b"])]
+SYNCED = operation(1.3, trees.SYNC, "d", [""])
+DIED = operation(1.5, "mkdir", "e", [""], "error: ENOTCONN", INFO)
+GOES_ON = [operation(at / 2, "mkdir", f"other{at}", [""]) for at in range(3, 20)]
+WITH_OTHERS = operation(20, snapshots.READ, "s", result=[["d", "other3"], read("a").result[1]])
+DELETED = operation(25, snapshots.DELETE, "s")
 HISTORIES = {
     "after everything": ([create(2), read("a", "b"), read("a", "b", at=21), listed("s")], set()),
     "between two changes": ([create(1.3), read("a")], set()),
@@ -48,7 +50,7 @@ HISTORIES = {
     "created at an unknown time": ([create(1.1, kind=INFO), read("a", "b"), listed("s")], set()),
     "the second file without the first": ([create(1.1, 1), read("b")], {WHOLE}),
     "without a closed file": ([create(2), read("a")], {COMPLETE}),
-    "without a directory": ([create(2), did(20, snapshots.READ, "s", result=[[], {}])], {COMPLETE}),
+    "without a directory": ([create(2), operation(20, snapshots.READ, "s", result=[[], {}])], {COMPLETE}),
     "with a later file": ([create(1.3), read("a", "b")], {NOT_LATER}),
     "changed": ([create(1.3, 0.2), read("a"), read("a", "b", at=21)], {CONSTANT}),
     "the mount died": ([DIED, create(2), read()], set()),
@@ -58,7 +60,7 @@ HISTORIES = {
     "the mount was cut off": ([create(2, 5), read("a")], set()),
     "slow, but the mount was there": ([*GOES_ON, create(1.52, 5), WITH_OTHERS], {COMPLETE}),
     "deleted": ([create(2), read("a", "b"), DELETED, listed()], set()),
-    "perhaps deleted": ([create(2), read("a", "b"), did(25, snapshots.DELETE, "s", kind=INFO), listed()], set()),
+    "perhaps deleted": ([create(2), read("a", "b"), operation(25, snapshots.DELETE, "s", kind=INFO), listed()], set()),
     "lost": ([create(2), read("a", "b"), listed()], {KEPT}),
     "back after its deletion": ([create(2), read("a", "b"), DELETED, listed("s")], {KEPT}),
     "there although it was refused": ([create(2, kind=FAIL), read("a", "b"), listed("s")], {KEPT}),
@@ -66,12 +68,13 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("name", HISTORIES)
-def test_the_checker_finds_exactly_the_broken_laws(name: str) -> None:
+def test_the_snapshot_checker_reports_exactly_the_violated_laws(name: str) -> None:
     history, laws = HISTORIES[name]
-    assert {one.law for one in snapshots.check(sorted([*CHANGES, *history], key=lambda one: one.called))} == laws
+    operations = sorted([*CHANGES, *history], key=lambda op: op.called)
+    assert {violation.law for violation in snapshots.check(operations)} == laws
 
 
-def test_without_a_read_nothing_is_decided() -> None:
+def test_the_snapshot_checker_is_undecided_without_a_read() -> None:
     with pytest.raises(Undecided):
         snapshots.check([*CHANGES, create(2)])
 
@@ -81,6 +84,6 @@ def test_the_newest_directories_of_each_writer_are_read(tmp_path: Path) -> None:
     for key in keys:
         (tmp_path / key).mkdir()
         (tmp_path / key / "a").write_text("xxy")
-    names, looks = contents_of(tmp_path)
-    assert (names, list(looks)) == (keys, keys[1:])
-    assert looks[keys[1]][1]["a"][3] == [["x", 2], ["y", 1]]
+    names, contents = contents_of(tmp_path)
+    assert (names, list(contents)) == (keys, keys[1:])
+    assert contents[keys[1]][1]["a"][3] == [["x", 2], ["y", 1]]

@@ -1,4 +1,4 @@
-"""What the tables of the harness refer to exists, and docs/internals/jepsen.md describes all workloads."""
+"""Every name in the harness's tables exists, and docs/internals/jepsen.md describes all workloads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from jepsen.workloads import WORKLOADS
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals/jepsen.md"
 
 
-def test_matrices_and_defects_name_what_there_is() -> None:
+def test_matrices_and_defects_cover_exactly_the_known_workloads_and_nemeses() -> None:
     pairs = {pair for matrix in MATRICES.values() for pair in matrix.pairs}
     pairs |= {(defect.workload, defect.nemesis) for defect in DEFECTS.values()}
     assert {workload for workload, _ in pairs} == set(WORKLOADS)
@@ -31,8 +31,8 @@ def test_matrices_and_defects_name_what_there_is() -> None:
         assert defect.what
 
 
-def test_a_fault_ends_before_a_session_does() -> None:
-    """What a session loses when it expires would be taken for a defect."""
+def test_faults_are_shorter_than_the_session_ttl_unless_they_test_expiry() -> None:
+    """Otherwise the losses of an expired session would be mistaken for a defect."""
     for nemesis in NEMESES.values():
         if nemesis.needs.expiry:
             assert nemesis.lasts_s[0] > nemesis.needs.session_ttl_s
@@ -41,33 +41,33 @@ def test_a_fault_ends_before_a_session_does() -> None:
             assert nemesis.lasts_s[1] * 4 <= nemesis.needs.session_ttl_s
 
 
-def test_the_workloads_are_described() -> None:
+def test_every_workload_is_documented() -> None:
     rows = re.findall(r"^\| ([\w-]+) \|", DOCS.read_text(), re.MULTILINE)
     assert [row for row in rows if row in WORKLOADS][: len(WORKLOADS)] == list(WORKLOADS)
 
 
-def test_the_list_is_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_list_command_shows_all_workloads_nemeses_and_defects(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list"]) == 0
-    told = capsys.readouterr().out
-    assert all(name in told for table in (WORKLOADS, NEMESES, DEFECTS) for name in table)
+    output = capsys.readouterr().out
+    assert all(name in output for table in (WORKLOADS, NEMESES, DEFECTS) for name in table)
 
 
-@pytest.mark.parametrize("words", [["run", "nothing"], ["run", "names", "nothing"], ["matrix", "huge"], []])
-def test_wrong_arguments(words: list[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(words)
-    assert ended.value.code == 2
+@pytest.mark.parametrize("argv", [["run", "nothing"], ["run", "names", "nothing"], ["matrix", "huge"], []])
+def test_invalid_arguments_exit_with_2(argv: list[str]) -> None:
+    with pytest.raises(SystemExit) as caught:
+        main(argv)
+    assert caught.value.code == 2
 
 
-def test_lanes_share_the_work() -> None:
-    """All of it once; or, when there is an end, again and again until then."""
-    done: list[int] = []
+def test_lanes_run_each_task_once_or_repeat_them_until_a_deadline() -> None:
+    """An infinite duration means that there is no deadline."""
+    executed: list[int] = []
 
     def task(number: int) -> str:
-        done.append(number)
+        executed.append(number)
         return str(number)
 
     tasks = [partial(task, number) for number in range(10)]
     assert sorted(in_lanes(tasks, 2, math.inf)) == sorted(map(str, range(10)))
-    assert sorted(done) == list(range(10))
+    assert sorted(executed) == list(range(10))
     assert len(in_lanes(tasks, 2, 0.001)) > len(tasks)

@@ -17,9 +17,9 @@ from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2, meta_service_p
 from tests.kit.servers.stream_peer import Harness, channel
 
 SERVICES = [
-    one
+    service
     for file in (admin_pb2, activity_pb2, changelog_pb2, meta_service_pb2, health_pb2, reflection_pb2)
-    for one in file.DESCRIPTOR.services_by_name.values()
+    for service in file.DESCRIPTOR.services_by_name.values()
 ]
 METHODS = {f"{service.name}.{method.name}": method for service in SERVICES for method in service.methods}
 
@@ -35,9 +35,9 @@ def is_denied(outcome: object) -> bool:
 
 
 async def outcome_of(call: Any, *, only_first: bool = False) -> Any:
-    """The replies of a call, or its Failure."""
+    """Return the replies of a call, or its Failure."""
     try:
-        return [await call.read()] if only_first else [one async for one in _replies(call)]
+        return [await call.read()] if only_first else [reply async for reply in _replies(call)]
     except grpc.aio.AioRpcError as error:
         return Failure(
             error.code(), str(dict(tuple(error.trailing_metadata())).get("keelfs-reason", "")), error.details() or ""
@@ -52,27 +52,27 @@ async def _replies(call: Any) -> AsyncIterator[Any]:
 
 
 class Line:
-    """One connection."""
+    """A connection to the admin port, which calls methods by name."""
 
-    def __init__(self, opened: grpc.aio.Channel) -> None:
+    def __init__(self, grpc_channel: grpc.aio.Channel) -> None:
         self.metadata: tuple[tuple[str, str], ...] = ()
-        self._channel = opened
+        self._channel = grpc_channel
 
-    def start(self, called: str, /, **fields: Any) -> Any:
-        """On the wire, a call of any kind can be one request and a stream of replies."""
-        method = METHODS[called]
-        asked, answered = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+    def start(self, method_name: str, /, **fields: Any) -> Any:
+        """Start a call as unary-stream, which on the wire works for any kind of method."""
+        method = METHODS[method_name]
+        request_type, reply_type = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
         path = f"/{method.containing_service.full_name}/{method.name}"
-        call = self._channel.unary_stream(path, asked.SerializeToString, answered.FromString)
-        return call(asked(**fields), timeout=60, metadata=self.metadata)
+        call = self._channel.unary_stream(path, request_type.SerializeToString, reply_type.FromString)
+        return call(request_type(**fields), timeout=60, metadata=self.metadata)
 
-    async def __call__(self, called: str, /, **fields: Any) -> Any:
-        """The first reply, or the Failure."""
-        found = await outcome_of(self.start(called, **fields), only_first=METHODS[called].server_streaming)
-        return found if isinstance(found, Failure) else found[0]
+    async def __call__(self, method_name: str, /, **fields: Any) -> Any:
+        """Make a call, and return its first reply or its Failure."""
+        outcome = await outcome_of(self.start(method_name, **fields), only_first=METHODS[method_name].server_streaming)
+        return outcome if isinstance(outcome, Failure) else outcome[0]
 
-    async def ok(self, called: str, /, **fields: Any) -> Any:
-        reply = await self(called, **fields)
+    async def ok(self, method_name: str, /, **fields: Any) -> Any:
+        reply = await self(method_name, **fields)
         assert not isinstance(reply, Failure), reply
         return reply
 
@@ -89,7 +89,7 @@ def bearing(token: str) -> tuple[tuple[str, str], ...]:
 
 @asynccontextmanager
 async def token_line(address: str, certs: Path, token: str) -> AsyncIterator[Line]:
-    """A connection of its own without a certificate."""
+    """Open a separate connection that authenticates with `token` instead of a certificate."""
     credentials = grpc.ssl_channel_credentials((certs / "ca.crt").read_bytes())
     async with grpc.aio.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1)]) as opened:
         call = Line(opened)
@@ -98,11 +98,11 @@ async def token_line(address: str, certs: Path, token: str) -> AsyncIterator[Lin
 
 
 async def changes(call, **fields):
-    return [one for page in await outcome_of(call.start("Changelog.Watch", once=True, **fields)) for one in page.changes]
+    return [change for page in await outcome_of(call.start("Changelog.Watch", once=True, **fields)) for change in page.changes]
 
 
 async def refused(call, *more):
-    """The status code of a refusal, its reason and errno, and `more` trailers."""
+    """Await a call that must fail. Return its status code, reason and errno, and the trailers named in `more`."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     trailers = dict(tuple(caught.value.trailing_metadata()))

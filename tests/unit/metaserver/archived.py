@@ -1,4 +1,4 @@
-"""A server in this process that writes backups, and what they give back."""
+"""An in-process server that writes backups, and helpers that restore them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.kit.waiting import DEADLINE_S, until
 T = TypeVar("T")
 
 KEY = bytes(range(32))
-#: Of a slice, and of its object. Only the size of that is checked.
+#: The sizes of a slice and of its object. Only the object's size is checked, not its contents.
 _SIZE, _STORED = 5000, 5056
 
 
@@ -54,7 +54,7 @@ async def back_up(site: Harness) -> str:
 
 async def deletable(peer: Peer) -> list[int]:
     """The slices that a mount may delete now."""
-    return [one.slice for one in (await peer.read(take_deletes=pb.TakeDeletes(limit=10))).pending_deletions]
+    return [deletion.slice for deletion in (await peer.read(take_deletes=pb.TakeDeletes(limit=10))).pending_deletions]
 
 
 async def remove(peer: Peer, number: int) -> None:
@@ -79,17 +79,17 @@ class Bucket:
         return Archive(self.store, name, KEY)
 
     def keys(self) -> list[str]:
-        return [one.key for one in self.store.list("_backups/")]
+        return [listed.key for listed in self.store.list("_backups/")]
 
     def file(self, key: str) -> Path:
-        [found] = self.path.glob(f"_backups/*/{key}")
-        return found
+        [path] = self.path.glob(f"_backups/*/{key}")
+        return path
 
     def earlier(self) -> list[Earlier]:
         return self.archive.volumes()[1]
 
     def timelines(self) -> list[str]:
-        return sorted({one.timeline for one in self.archive.bases()})
+        return sorted({base.timeline for base in self.archive.bases()})
 
     async def set_up(self, site: Harness, **settings: Any) -> None:
         await site.make_volume(store=self.store.url, **settings)
@@ -98,7 +98,7 @@ class Bucket:
 
     @asynccontextmanager
     async def served(self, data: Path, **config: Any) -> AsyncIterator[Harness]:
-        """A server that deletes without delay. A new one gets the volume and the backups."""
+        """Run a server that deletes without delay. If `data` is new, create the volume and set up backups."""
         is_new = not await asyncio.to_thread(data.exists)
         async with serving(data, volume=False, delete_delay_s=0.0, **config) as site:
             if is_new:
@@ -129,27 +129,27 @@ class Bucket:
         return await asyncio.to_thread(replayed)
 
     async def files_of_backups(self) -> list[set[int]]:
-        return [files_in(await self.state(one)) for one in self.earlier()]
+        return [files_in(await self.state(backup)) for backup in self.earlier()]
 
     async def has_all(self, site: Harness) -> None:
-        """The backups restore to exactly the server's state."""
+        """Assert that the backups restore to exactly the server's state."""
         for _ in range(10):
             before = site.server.store.index_applied
             await flush(site)
             restored = await self.state()
-            if site.server.store.index_applied == before:  # else it has logged something by itself
+            if site.server.store.index_applied == before:  # otherwise the server has logged an entry meanwhile
                 break
         assert restored == dict(site.server.store.full_scan())
 
-    async def restore(self, data: Path, **wanted: Any) -> cluster_restore.RestoredCluster:
+    async def restore(self, data: Path, **options: Any) -> cluster_restore.RestoredCluster:
         source = OpenedArchive(self.archive, self.store.url)
         return await asyncio.to_thread(
-            cluster_restore.restore, source, cluster_restore.ClusterRestoreOptions(data, **wanted), silent
+            cluster_restore.restore, source, cluster_restore.ClusterRestoreOptions(data, **options), silent
         )
 
 
 class Fault:
-    """Makes the calls of a method of the store fail, or hang, if their keys have `part`. `hits`: their number."""
+    """Makes a method of the store fail or hang for keys that contain `part`. `hits` counts the affected calls."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, method: str, part: str, *, hangs: bool = False) -> None:
         self.hits = 0
@@ -177,7 +177,7 @@ def snapshots(site: Harness) -> list[str]:
     state = site.server.store
     [volume] = reads.volumes(state)
     numbers = sorted(catalog.numbers(state, volume.id, volume.root, catalog.Scope.BACKUP))
-    return [catalog.known(state, volume.id, one).name.decode().removeprefix("backup-") for one in numbers]
+    return [catalog.known(state, volume.id, number).name.decode().removeprefix("backup-") for number in numbers]
 
 
 async def detach(peer: Peer) -> None:
@@ -195,5 +195,5 @@ async def fill(bucket: Bucket, site: Harness, number: int) -> str:
 
 
 def replace_cluster(bucket: Bucket) -> None:
-    """What a restore writes to the archive."""
+    """Add a timeline to the archive, as a restore by a successor cluster would."""
     bucket.archive.add_timeline(1, "successor", changelog_pb2.ArchivedTimeline())

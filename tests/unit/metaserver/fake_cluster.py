@@ -1,7 +1,7 @@
 """A cluster in one process without consensus: the test controls one log, and the servers use it.
 
-The test says who leads (`lead`), whether a majority answers (`quorum`), and what becomes of proposals that had no answer when
-the leader changed. Every node has a state of its own, to which each entry is applied in order.
+The test decides which node leads (`lead`), whether a majority answers (`quorum`), and whether unanswered proposals survive a
+change of leader. Every node has its own state, to which each entry is applied in order.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CLUSTER_ID = "c0000000-0000-0000-0000-000000000000"
 
 
 class FakeLog:
-    """What all nodes share."""
+    """The log, leader and membership that all nodes share."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, FakeReplicator] = {}
@@ -37,7 +37,7 @@ class FakeLog:
         self.membership = Membership()
 
     def lead(self, name: str | None, *, keep: bool = False) -> None:
-        """Another leader, or none. `keep`: what had no answer is in the new leader's log, so it takes effect."""
+        """Make `name` the leader, or no node if it is None. With `keep`, unanswered proposals survive and are committed."""
         old, self.leader = self.leader, None
         pending, self.pending = self.pending, []
         for *_, done in pending:
@@ -54,19 +54,19 @@ class FakeLog:
             self.nodes[name].on_leading(True)
 
     def append(self, proposer: FakeReplicator | None, payload: bytes, hint: object) -> object:
-        """Commit an entry: every node applies it. What it gave its proposer."""
+        """Commit an entry and apply it on every node. Return the proposer's result."""
         self.entries.append(payload)
         index, answer = len(self.entries), None
         for node in self.nodes.values():
             result = UNFINISHED
-            while result is UNFINISHED:  # a long entry pauses, above all on a busy machine
+            while result is UNFINISHED:  # a long entry pauses, especially on a busy machine
                 result = node.state.apply(index, self.term, payload, hint if node is proposer else None)
             if node is proposer:
                 answer = result
         return answer
 
     def heal(self) -> None:
-        """A majority answers again."""
+        """Restore the quorum: commit the pending proposals and complete the waiting barriers."""
         self.quorum = True
         pending, self.pending = self.pending, []
         for node, payload, hint, done in pending:
@@ -177,16 +177,16 @@ class FakeReplicator:
     def record_wait(self, wait, seconds): ...
 
     def abstain(self):
-        """Elections are the test's."""
+        """Do nothing, because the test decides the elections."""
 
     async def transfer(self, name):
-        to = name or self.transfers_to
-        if to is None:
-            await asyncio.get_running_loop().create_future()  # nobody takes over
-        if to not in self.log.nodes:
-            raise Refused(22, f"there is no node {to!r}")
-        self.log.lead(to)
-        return to
+        successor = name or self.transfers_to
+        if successor is None:
+            await asyncio.get_running_loop().create_future()  # no node takes over
+        if successor not in self.log.nodes:
+            raise Refused(22, f"there is no node {successor!r}")
+        self.log.lead(successor)
+        return successor
 
     async def propose_marker(self, payload):
         self.log.entries.append(payload)
@@ -230,23 +230,23 @@ class FakeCluster:
 @asynccontextmanager
 async def cluster(directory: Path, names=("n1", "n2"), *, leader="n1", volume=True, **config):
     """Servers `names`, of which `leader` leads, with a volume "vol"."""
-    made = FakeCluster()
+    fake = FakeCluster()
     async with AsyncExitStack() as servers:
         for name in names:
 
             def replication(config, state, name=name):
-                return FakeReplicator(made.log, name, state, config.data_dir)
+                return FakeReplicator(fake.log, name, state, config.data_dir)
 
             options = {"name": name, "transfer_s": 0.1} | config
             running = serving(directory / name, volume=False, make_replication=replication, **options)
-            made.harnesses[name] = await servers.enter_async_context(running)
+            fake.harnesses[name] = await servers.enter_async_context(running)
         members = [
-            Member(name, f"{name}-disk", f"127.0.0.1:{port}", made[name].listen, made[name].admin)
+            Member(name, f"{name}-disk", f"127.0.0.1:{port}", fake[name].listen, fake[name].admin)
             for port, name in enumerate(names, 1)
         ]
-        made.log.membership = Membership(tuple(members))
+        fake.log.membership = Membership(tuple(members))
         if leader is not None:
-            made.log.lead(leader)
+            fake.log.lead(leader)
             if volume:
-                await made[leader].make_volume()
-        yield made
+                await fake[leader].make_volume()
+        yield fake

@@ -19,18 +19,18 @@ async def feed(harness):
 
 
 async def records(stub, count, after=0, digest=b""):
-    """The next ones, as a mirror gets them."""
-    found = []
+    """Return at least `count` records after the index `after`, as a mirror receives them."""
+    received = []
     call = stub.Follow(changelog_pb2.FollowRequest(after=after, digest=digest))
     async with asyncio.timeout(DEADLINE_S):
         async for batch in call:
             raw = zlib.decompress(batch.records) if batch.deflated else batch.records
             assert len(raw) == batch.size
-            got = changelog_pb2.Records.FromString(raw).records
-            if got:
-                assert (got[0].index, got[-1].index) == (batch.first, batch.last)
-            found += got
-            if len(found) >= count:
+            batch_records = changelog_pb2.Records.FromString(raw).records
+            if batch_records:
+                assert (batch_records[0].index, batch_records[-1].index) == (batch.first, batch.last)
+            received += batch_records
+            if len(received) >= count:
                 break
     call.cancel()
-    return found
+    return received

@@ -29,7 +29,7 @@ def write_all(txn: Any, entry: Any) -> list[Any]:
 
 
 class Node:
-    """A state machine over a store, and the dict that its state must be after each entry."""
+    """A state machine over a store, with a model of its expected state after each entry."""
 
     def __init__(self, store: LayeredStore | MemoryStore, seed: int = 1) -> None:
         self.store = store

@@ -1,4 +1,4 @@
-"""A server's inner parts over the in-memory store and a log that lands at once: for tests of one part."""
+"""A server's components over an in-memory store and a log that commits immediately, for testing one component."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.state_in_memory import MemoryStore
 
 
 class InstantLog:
-    """A replicator that applies an entry before `submit` returns. `error`: the answer instead."""
+    """A replicator that applies an entry before `submit` returns. If `error` is set, proposals fail with it instead."""
 
     busy = False
 
@@ -47,7 +47,7 @@ class Bench:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.state = Applier(self.store)
-        self.state.observers = Observers()  # as in a leadership: the tables follow what is applied
+        self.state.observers = Observers()  # as on a leader, whose tables observe the applied entries
         self.log = InstantLog(self.state)
         self.now_s = 1000.0
         self.writes = Writes(self.log, self.store, lambda: int(self.now_s * 1e9), limits=WriteLimits(defer_s=0))
@@ -69,7 +69,7 @@ class Bench:
         return result.first
 
     async def change(self, session: int, op: ops.Op) -> ops.Result:
-        """One op of a session, as if a client had sent it."""
+        """Apply one operation of a session, as if a client had sent it."""
         self.seq += 1
         future = asyncio.get_running_loop().create_future()
         self.writes.submit(ops.Item(session, self.seq, 0, op), b"", future.set_result)
@@ -86,7 +86,7 @@ async def settle(condition) -> None:
 
 
 class SlowLog:
-    """A replicator whose entries land when the test says so."""
+    """A replicator whose entries commit only when the test calls `land`."""
 
     busy = False
 

@@ -1,4 +1,4 @@
-"""A server with two streams, one of which holds a directory."""
+"""A server with two streams, one of which holds the lease on a directory."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.unit.metaserver.mount_peer import MountPeer
 
 class Mount(MountPeer):
     async def mkdir(self, name: bytes, parent: int = 0, **request: Any) -> tuple[int, bool]:
-        """The new directory, and whether it is leased."""
-        made = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
-        return ino_of(made), made.HasField("lease")
+        """Create a directory. Return its inode number, and whether a lease was granted."""
+        response = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
+        return ino_of(response), response.HasField("lease")
 
 
 class Scene:
@@ -43,10 +43,10 @@ async def mount(harness: Harness, **attach: Any) -> Mount:
 @asynccontextmanager
 async def scene(home: Path, **config: Any) -> AsyncIterator[Scene]:
     async with serving(home, **config) as harness:
-        made = Scene(harness, await mount(harness), await mount(harness, leases=False))
-        made.other, _ = await made.theirs.mkdir(b"other")
-        await made.theirs.create(b"file")
-        made.leased, leased = await made.mine.mkdir(b"leased")
+        prepared = Scene(harness, await mount(harness), await mount(harness, leases=False))
+        prepared.other, _ = await prepared.theirs.mkdir(b"other")
+        await prepared.theirs.create(b"file")
+        prepared.leased, leased = await prepared.mine.mkdir(b"leased")
         assert leased
-        made.below = ino_of(await made.mine.create(b"a file", made.leased))
-        yield made
+        prepared.below = ino_of(await prepared.mine.create(b"a file", prepared.leased))
+        yield prepared

@@ -36,12 +36,12 @@ class Mount(MountPeer):
     async def mkdir(self, name: bytes, parent: int = 0) -> int:
         return ino_of(await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755)))
 
-    def told(self, what: str) -> list[Any]:
-        return [getattr(note, what) for note in self.notes if note.HasField(what)]
+    def told(self, field: str) -> list[Any]:
+        return [getattr(note, field) for note in self.notes if note.HasField(field)]
 
 
 class Site:
-    """A cluster, and a volume of one test."""
+    """A shared cluster, and a volume that belongs to one test."""
 
     def __init__(self, nodes: list[Node], volume: str) -> None:
         self.nodes, self.volume = nodes, volume
@@ -76,28 +76,28 @@ class Site:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[Node]]:
-    async with grown(tmp_path_factory.mktemp("proxies")) as made:
-        yield made
+    async with grown(tmp_path_factory.mktemp("proxies")) as running:
+        yield running
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterator[Site]:
     await until(lambda: any(node.leads for node in nodes), "a leader")
-    made = Site(nodes, f"v{abs(hash(request.node.name))}")
-    await made.leader.harness.make_volume(made.volume)
-    yield made
+    test_site = Site(nodes, f"v{abs(hash(request.node.name))}")
+    await test_site.leader.harness.make_volume(test_site.volume)
+    yield test_site
     for node in nodes:
         await node.harness.close_peers()
 
 
 def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The kinds of the items that the leader gets from now on, except renewals."""
+    """Return a list that collects the kinds of the items that the leader receives from now on, except renewals."""
     kinds: list[str] = []
     handlers = downlink._ITEMS  # noqa: SLF001
 
-    def counted(kind: str, handle: Callable[..., object], *given: object) -> None:
+    def counted(kind: str, handle: Callable[..., object], *args: object) -> None:
         kinds.append(kind)
-        handle(*given)
+        handle(*args)
 
     for kind in handlers.keys() - {"confirm", "alive"}:
         monkeypatch.setitem(handlers, kind, partial(counted, kind, handlers[kind]))
@@ -117,7 +117,7 @@ class Raw:
         self.writer.write(framed(pb.ClientFrame(**frame).SerializeToString()))
 
     async def next(self, field: str, *, greeted: bool = True) -> Any:
-        """The field of the next frame that has it. News, such as that of the members, may come at any time."""
+        """Return `field` from the next frame that has it. Other frames, such as membership updates, may arrive at any time."""
         async with asyncio.timeout(DEADLINE_S):
             assert greeted or await self._reader.readexactly(len(MAGIC)) == MAGIC
             while True:

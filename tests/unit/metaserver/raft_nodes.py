@@ -23,7 +23,7 @@ from tests.kit.waiting import until
 
 
 class Node:
-    """One directory with its addresses; the server on it, while there is one."""
+    """A node's data directory and addresses, and its server while that is running."""
 
     def __init__(self, root: Path, certs: Path, name: str, **config) -> None:
         self.config = config
@@ -56,7 +56,7 @@ class Node:
             stop_grace_s=1.0,
             **self.config,
         )
-        own_certificates.forget([self.listen, self.admin])  # of an earlier server with these ports
+        own_certificates.forget([self.listen, self.admin])  # an earlier server may have used the same ports
         self.server = self.harness.server = Server(config)
         await self.server.start()
 
@@ -86,23 +86,25 @@ async def grown(root: Path, names=("n1", "n2", "n3"), **config):
         for node in nodes[1:]:
             join_cluster(RealDisk(), str(node.data), cluster_id)
             await node.start()
-            await take_in(first, node)
+            await add_voter(first, node)
         yield nodes
     finally:
         for node in nodes:
             await node.stop()
 
 
-async def take_in(leader: Node, node: Node) -> None:
-    """Add, and promote as soon as the node has caught up."""
-    m = node.member
+async def add_voter(leader: Node, node: Node) -> None:
+    """Add `node` as a learner, and promote it as soon as it has caught up."""
+    member = node.member
     async with leader.harness.admin_stub() as stub:
-        added = admin_pb2.AddMemberRequest(name=m.name, incarnation=m.incarnation, peer=m.peer, client=m.client, admin=m.admin)
-        await stub.AddMember(added)
+        request = admin_pb2.AddMemberRequest(
+            name=member.name, incarnation=member.incarnation, peer=member.peer, client=member.client, admin=member.admin
+        )
+        await stub.AddMember(request)
 
         async def promoted():
             with contextlib.suppress(grpc.aio.AioRpcError):
-                return await stub.PromoteMember(admin_pb2.MemberRequest(name=m.name))
+                return await stub.PromoteMember(admin_pb2.MemberRequest(name=member.name))
 
         await until(promoted, "the promotion")
 

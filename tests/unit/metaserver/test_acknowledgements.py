@@ -1,4 +1,4 @@
-"""acknowledgements.py: which answers wait, for whom, and how long."""
+"""acknowledgements.py: which answers wait for which mounts, and for how long."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Scene:
         self.charged_s += len(streams) * seconds
 
     def run(self, seconds: float, iteration_s: float = TICK_S) -> None:
-        """Let time pass at a server whose event loop takes so long for an iteration."""
+        """Advance the clock by `seconds`, as on a server whose event loop takes `iteration_s` for each iteration."""
         for _ in range(round(seconds / iteration_s)):
             self.now_s += iteration_s
-            self.table.look()
+            self.table.check_deadlines()
 
     def stream(self, *, acknowledges: bool = True) -> Stream:
         stream = bare_stream()
@@ -33,7 +33,7 @@ class Scene:
         return stream
 
     def change(self, seq: int, *streams: Stream) -> None:
-        """An applied change of session 1 that these streams are told of, and its answer."""
+        """Notify `streams` of an applied change of session 1, and queue its answer."""
         for stream in streams:
             stream.notify_inode(seq, False)
         self.table.notified(1, seq, streams)
@@ -49,17 +49,17 @@ def test_a_change_that_concerns_no_other_mount_is_answered_at_once() -> None:
 
 def test_an_answer_waits_for_every_mount_that_was_notified() -> None:
     scene = Scene()
-    one, two = scene.stream(), scene.stream()
-    scene.change(1, one, two)
-    scene.change(2, two)
-    scene.table.acknowledge(one, 1)
+    first, second = scene.stream(), scene.stream()
+    scene.change(1, first, second)
+    scene.change(2, second)
+    scene.table.acknowledge(first, 1)
     assert not scene.answered
-    scene.table.acknowledge(two, 1)  # both changes are in its first frame
+    scene.table.acknowledge(second, 1)  # both changes are in its first frame
     assert scene.answered == [1, 2]
     assert not scene.table.unfinished
 
 
-def test_a_number_acknowledges_all_frames_up_to_it_and_none_after_it() -> None:
+def test_an_acknowledgement_covers_all_earlier_frames_and_no_later_one() -> None:
     scene = Scene()
     stream = scene.stream()
     for seq in (1, 2, 3):
@@ -78,8 +78,8 @@ def test_an_acknowledgement_may_come_before_the_result() -> None:
     assert scene.answered == [1]
 
 
-def test_nothing_remains_of_changes_that_nobody_here_asked_for() -> None:
-    """Those of a source, at its mirror, and those whose callers were told that the outcome is unknown."""
+def test_acknowledged_changes_without_a_local_caller_leave_no_state() -> None:
+    """These are a source's changes at its mirror, and changes whose callers were already told that the outcome is unknown."""
     scene = Scene()
     stream = scene.stream()
     for seq in range(1, 4):
@@ -91,15 +91,15 @@ def test_nothing_remains_of_changes_that_nobody_here_asked_for() -> None:
 
 def test_a_silent_mount_delays_others_for_one_lease_and_loses_its_stream() -> None:
     scene = Scene()
-    frozen, well = scene.stream(), scene.stream()
-    scene.change(1, frozen, well)
-    scene.table.acknowledge(well, 1)
+    frozen, healthy = scene.stream(), scene.stream()
+    scene.change(1, frozen, healthy)
+    scene.table.acknowledge(healthy, 1)
     scene.run(4.9)
     assert not scene.answered
     scene.now_s += 0.2
-    scene.table.look()
+    scene.table.check_deadlines()
     assert scene.answered == [1]
-    assert (frozen.ending, well.ending) == (IGNORES_INVALIDATIONS, None)
+    assert (frozen.ending, healthy.ending) == (IGNORES_INVALIDATIONS, None)
 
 
 def test_a_stream_that_ends_is_not_waited_for() -> None:
@@ -125,17 +125,17 @@ def test_a_renewal_delays_only_the_changes_after_it() -> None:
     stream.lease_ends_s += TICK_S / 2
     scene.change(2, stream)
     scene.now_s += 5
-    assert scene.table.look() == TICK_S / 2
+    assert scene.table.check_deadlines() == TICK_S / 2
     assert scene.answered == [1]
 
 
 @pytest.mark.parametrize(("iteration_s", "is_overloaded"), [(1.0, False), (6.0, False), (TICK_S, True)])
-def test_a_mount_does_not_pay_for_the_delays_of_the_server(iteration_s: float, is_overloaded: bool) -> None:
+def test_a_mount_is_not_penalized_for_the_servers_own_delays(iteration_s: float, is_overloaded: bool) -> None:
     scene = Scene()
     scene.change(1, stream := scene.stream())
     scene.table.is_overloaded = lambda: is_overloaded
     scene.run(6, iteration_s)
-    assert scene.answered == [1]  # the lease has ended all the same
+    assert scene.answered == [1]  # the lease has expired nevertheless
     scene.table.acknowledge(stream, 1)
     is_overloaded = False
     scene.run(10)
@@ -149,7 +149,7 @@ def test_a_busy_server_still_limits_a_mount_that_never_acknowledges() -> None:
     assert (stream.ending, scene.charged_s) == (IGNORES_INVALIDATIONS, 5 / 4 - SLOW_S)
 
 
-def test_a_busy_proxy_waits_for_the_answer_to_a_ping_and_vouches_for_no_silent_mount() -> None:
+def test_a_busy_proxy_confirms_only_the_mounts_that_answer_its_ping() -> None:
     scene = Scene()
     alive, silent = scene.stream(), scene.stream()
     scene.table.ping(alive, lambda: scene.answered.append(1))

@@ -1,4 +1,4 @@
-"""The admin port in front of gRPC: hostile and silent callers cost themselves, and a gRPC server that ends is replaced."""
+"""The admin port in front of gRPC: hostile and silent callers affect only themselves, and a failed gRPC server is replaced."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SETTINGS = frame(4, 0, b"", 0)
 
 class Port:
     def __init__(self, port: AdminPort, address: tuple[str, int], servers: list[grpc.aio.Server]) -> None:
-        """`servers`: the gRPC servers that the port has started."""
+        """`servers` lists the gRPC servers that the port has started."""
         self.port = port
         self.address = address
         self.servers = servers
@@ -90,7 +90,7 @@ async def serving(tmp_path: Path, limits: PortLimits | None = None, *, dashboard
     assert port.counts() == (0, 0, 0)
 
 
-async def ended(reader: asyncio.StreamReader) -> None:
+async def wait_closed(reader: asyncio.StreamReader) -> None:
     """Return when the other side has closed."""
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(ConnectionResetError):
@@ -98,14 +98,14 @@ async def ended(reader: asyncio.StreamReader) -> None:
                 pass
 
 
-async def test_a_path_that_is_not_utf8_costs_its_own_connection_alone(tmp_path: Path) -> None:
+async def test_a_path_that_is_not_utf8_closes_only_its_own_connection(tmp_path: Path) -> None:
     async with serving(tmp_path) as port, port.stub() as stub:
         watch = stub.Watch(health_pb2.HealthCheckRequest())
         assert (await watch.read()).status == health_pb2.HealthCheckResponse.SERVING
         for sent in (head(b"/\xff"), head(b"/s/m", (b"x", b"\xff")), b"\xff" * 50):
             reader, writer = await asyncio.open_connection(*port.address)
             writer.write(PREFACE + SETTINGS + frame(HEADERS, END_HEADERS, sent))
-            await ended(reader)
+            await wait_closed(reader)
             writer.close()
         assert await port.answers()
         assert len(port.servers) == 1, "gRPC's server was replaced, so it has seen the request"
@@ -113,9 +113,10 @@ async def test_a_path_that_is_not_utf8_costs_its_own_connection_alone(tmp_path: 
         watch.cancel()
 
 
-async def test_a_grpc_server_that_ends_is_replaced_and_its_calls_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_grpc_server_is_replaced_and_its_calls_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RequestHeads, "_check", lambda heads, block: setattr(heads, "begun", True))
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)  # gRPC leaves its failure there
+    # gRPC reports its failure to this handler.
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     async with serving(tmp_path) as port, port.stub() as stub:
         watch = stub.Watch(health_pb2.HealthCheckRequest())
         await watch.read()
@@ -128,11 +129,11 @@ async def test_a_grpc_server_that_ends_is_replaced_and_its_calls_go_on(tmp_path:
         writer.close()
 
 
-async def test_a_port_that_does_not_stay_up_ends_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_admin_port_that_keeps_failing_stops_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def ended(server: grpc.aio.Server) -> str:
         return "a test"
 
-    monkeypatch.setattr(admin_port, "_ended", ended)
+    monkeypatch.setattr(admin_port, "_stop_reason", ended)
     fatal: list[BaseException] = []
     port = AdminPort(make_server, tmp_path / "admin", Mock(connections={}), limits=PortLimits(), on_fatal=fatal.append)
     await port.start("127.0.0.1", 0)
@@ -150,11 +151,11 @@ async def test_silent_callers_do_not_block_others(tmp_path: Path) -> None:
             writer.close()
 
 
-async def test_a_caller_that_asks_for_nothing_is_let_go(tmp_path: Path) -> None:
+async def test_a_connection_that_sends_no_request_is_closed_after_a_timeout(tmp_path: Path) -> None:
     async with serving(tmp_path, PortLimits(opening_s=0.2)) as port:
         reader, writer = await asyncio.open_connection(*port.address)
         writer.write(PREFACE + SETTINGS)
-        await ended(reader)
+        await wait_closed(reader)
         writer.close()
 
 
@@ -212,14 +213,14 @@ def test_good_requests_pass_unchanged_in_pieces_of_every_size(size: int) -> None
         PREFACE + frame(HEADERS, END_HEADERS, head(b"/a", *[(b"x", b"y" * 1000)] * 100)),
     ],
 )
-def test_bad_heads_do_not_pass(sent: bytes) -> None:
+def test_malformed_request_headers_are_refused(sent: bytes) -> None:
     heads = RequestHeads()
     with pytest.raises(BadHead):
         heads.passable(sent)
 
 
-async def test_binary_metadata_pass(tmp_path: Path) -> None:
-    """Tracing adds `grpc-trace-bin` to requests. gRPC's own clients send its bytes as they are to servers that take them."""
+async def test_the_admin_port_accepts_binary_metadata(tmp_path: Path) -> None:
+    """Tracing adds `grpc-trace-bin` to requests. gRPC's own clients send such values unencoded if the server accepts that."""
     async with serving(tmp_path) as port, port.stub() as stub:
         for _ in range(3):  # the first request may leave before the server's settings have come
             metadata = (("grpc-trace-bin", bytes(range(256))),)
@@ -234,7 +235,7 @@ async def test_binary_metadata_pass(tmp_path: Path) -> None:
         assert len(port.servers) == 1
 
 
-async def test_a_mount_learns_that_this_is_not_the_client_port(tmp_path: Path) -> None:
+async def test_a_mount_detects_that_the_admin_port_is_not_the_client_port(tmp_path: Path) -> None:
     async with serving(tmp_path) as port:
         reader, writer = await asyncio.open_connection(*port.address)
         writer.write(framed(b"attach"))
@@ -251,7 +252,7 @@ async def test_a_browser_that_floods_a_stalled_dashboard_leaves_nothing_behind(t
             reader, writer = await asyncio.open_connection(*port.address)
             writer.write(b"GET / HTTP/1.1\r\n\r\n" * 100_000)
             with (await asyncio.get_running_loop().sock_accept(dashboard))[0] as never_read:
-                await ended(reader)
+                await wait_closed(reader)
                 writer.transport.abort()
                 hang_up = select.poll()
                 hang_up.register(never_read, select.POLLHUP)

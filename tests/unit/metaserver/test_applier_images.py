@@ -1,4 +1,4 @@
-"""The applier as the replicated log's state machine: captures, marks, installed states, while entries go on being applied."""
+"""The applier as Raft's state machine: capturing, marking and installing states while entries continue to be applied."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def stream_of(state: dict[bytes, bytes]) -> list[bytes]:
 
 
 async def state_in(chunks: list[bytes]) -> dict[bytes, bytes]:
-    """The state that a node has after it has installed them."""
+    """Install the image `chunks` on a new node, and return that node's state."""
     with tempfile.TemporaryDirectory() as directory:
         node = Node(LayeredStore.open(Path(directory, "state")))
         try:
@@ -52,7 +52,7 @@ async def state_in(chunks: list[bytes]) -> dict[bytes, bytes]:
             await node.end()
 
 
-async def test_a_capture_is_the_state_of_its_index_whatever_follows(node: Node) -> None:
+async def test_a_capture_is_unaffected_by_later_entries(node: Node) -> None:
     node.apply(50)
     capture = await node.applier.capture()
     assert (capture.index, capture.digest) == (50, node.applier.digest)
@@ -90,7 +90,7 @@ async def test_captures_and_marks_during_checkpoints_are_exact(layered: Node) ->
     assert pairs_of(node.store) == node.model
 
 
-async def test_replicas_have_equal_digests_wherever_their_layers_are(layered: Node, tmp_path: Path) -> None:
+async def test_replicas_have_equal_digests_regardless_of_their_checkpoints(layered: Node, tmp_path: Path) -> None:
     twins = [Node(MemoryStore(), seed=5), Node(LayeredStore.open(tmp_path / "twin"), seed=5), layered]
     layered.rng = random.Random(5)
     for round_ in range(20):
@@ -100,31 +100,31 @@ async def test_replicas_have_equal_digests_wherever_their_layers_are(layered: No
                 node.applier.skip(node.store.index_applied + 1)
         await twins[round_ % 2 + 1].checkpointer.checkpoint_now()
         assert len({node.applier.digest for node in twins}) == 1
-    at = {node.mark() for node in twins}
-    digests = {await node.applier.state_digest(index) for node in twins for index in at}
+    indexes = {node.mark() for node in twins}
+    digests = {await node.applier.state_digest(index) for node in twins for index in indexes}
     assert len(digests) == 1
     for node in twins[:2]:
         await node.end()
 
 
-async def test_a_mark_may_be_asked_for_before_it_is_reached(node: Node) -> None:
+async def test_a_state_digest_may_be_requested_before_its_mark_is_applied(node: Node) -> None:
     node.apply(5)
-    asked = asyncio.create_task(node.applier.state_digest(7))
-    never = asyncio.create_task(node.applier.state_digest(6))
+    marked = asyncio.create_task(node.applier.state_digest(7))
+    unmarked = asyncio.create_task(node.applier.state_digest(6))
     await asyncio.sleep(0)
     node.apply(1)
     assert node.mark() == 7
     async with asyncio.timeout(DEADLINE_S):
-        digest = await asked
+        digest = await marked
         with pytest.raises(LookupError, match="no marker"):
-            await never
+            await unmarked
     assert (digest.index, digest.chain, digest.keys) == (7, node.applier.digest, len(node.model))
     assert digest == await node.applier.state_digest(7)
     with pytest.raises(LookupError, match="was not marked"):
         await node.applier.state_digest(3)
 
 
-async def test_a_mark_does_not_change_the_digest_and_other_state_does(node: Node) -> None:
+async def test_a_mark_does_not_change_the_digest_but_a_write_does(node: Node) -> None:
     node.apply(5)
     before = node.applier.digest
     first = await node.applier.state_digest(node.mark())
@@ -135,13 +135,13 @@ async def test_a_mark_does_not_change_the_digest_and_other_state_does(node: Node
     assert second.keys == first.keys + 1
 
 
-async def test_many_marks_at_once_give_way_and_are_bounded(layered: Node) -> None:
+async def test_a_burst_of_marks_keeps_only_the_newest(layered: Node) -> None:
     layered.apply(20)
-    asked = [asyncio.create_task(layered.applier.state_digest(21 + n)) for n in range(MARKS_MAX)]
+    requests = [asyncio.create_task(layered.applier.state_digest(21 + n)) for n in range(MARKS_MAX)]
     await asyncio.sleep(0)
     marks = [layered.mark() for _ in range(MARKS_MAX)]
     async with asyncio.timeout(DEADLINE_S):
-        results = await asyncio.gather(*asked, return_exceptions=True)
+        results = await asyncio.gather(*requests, return_exceptions=True)
     assert [type(result) for result in results[-WAITING_MAX:]] == [type(results[-1])] * WAITING_MAX
     assert results[-1].index == marks[-1]
     assert sum(isinstance(result, LookupError) for result in results) == MARKS_MAX - WAITING_MAX
@@ -149,23 +149,23 @@ async def test_many_marks_at_once_give_way_and_are_bounded(layered: Node) -> Non
         await layered.applier.state_digest(marks[0])
 
 
-async def test_asking_for_indexes_that_never_come_is_bounded(node: Node) -> None:
-    asked = [asyncio.create_task(node.applier.state_digest(1000 + n)) for n in range(3 * MARKS_MAX)]
-    await until(lambda: sum(task.done() for task in asked) == 2 * MARKS_MAX)
+async def test_digest_requests_for_future_indexes_are_bounded(node: Node) -> None:
+    requests = [asyncio.create_task(node.applier.state_digest(1000 + n)) for n in range(3 * MARKS_MAX)]
+    await until(lambda: sum(task.done() for task in requests) == 2 * MARKS_MAX)
     await node.applier.close()
-    results = await asyncio.gather(*asked, return_exceptions=True)
+    results = await asyncio.gather(*requests, return_exceptions=True)
     assert all(isinstance(result, LookupError) for result in results)
 
 
-async def test_requests_for_indexes_that_never_come_displace_no_mark(node: Node) -> None:
+async def test_digest_requests_for_future_indexes_evict_no_mark(node: Node) -> None:
     node.apply(5)
     earlier = await node.applier.state_digest(node.mark())
-    asked = [asyncio.create_task(node.applier.state_digest(index)) for index in (*range(1000, 1000 + MARKS_MAX), 7)]
+    requests = [asyncio.create_task(node.applier.state_digest(index)) for index in (*range(1000, 1000 + MARKS_MAX), 7)]
     await asyncio.sleep(0)
-    assert node.mark() == (await asked[-1]).index
+    assert node.mark() == (await requests[-1]).index
     assert await node.applier.state_digest(earlier.index) == earlier
     await node.applier.close()
-    await asyncio.gather(*asked, return_exceptions=True)
+    await asyncio.gather(*requests, return_exceptions=True)
 
 
 async def test_captures_are_bounded_in_number(layered: Node) -> None:
@@ -179,7 +179,7 @@ async def test_captures_are_bounded_in_number(layered: Node) -> None:
     (await layered.applier.capture()).close()
 
 
-async def test_an_installed_state_is_the_other_nodes_at_its_index(node: Node, other: Node) -> None:
+async def test_an_installed_image_reproduces_the_senders_state(node: Node, other: Node) -> None:
     if isinstance(node.store, MemoryStore):  # it cannot read an LMDB file
         other = Node(MemoryStore())
     other.apply(300)
@@ -191,9 +191,9 @@ async def test_an_installed_state_is_the_other_nodes_at_its_index(node: Node, ot
     assert (node.store.index_applied, node.store.index_durable) == (300, 300)
     assert node.applier.digest == other.applier.digest
     node.model = dict(other.model)
-    for each in (node, other):
-        each.rng = random.Random(9)
-        each.apply(30)
+    for replica in (node, other):
+        replica.rng = random.Random(9)
+        replica.apply(30)
     assert node.applier.digest == other.applier.digest
     put(b"Ibound", b"methods stay valid")
     node.store.mark_applied(331)
@@ -201,7 +201,7 @@ async def test_an_installed_state_is_the_other_nodes_at_its_index(node: Node, ot
     assert pairs_of(node.store) == other.model | {b"Ibound": b"methods stay valid"}
 
 
-async def test_an_installed_state_survives_and_goes_on(layered: Node, other: Node, tmp_path: Path) -> None:
+async def test_an_installed_state_accepts_entries_and_survives_a_restart(layered: Node, other: Node, tmp_path: Path) -> None:
     layered.apply(40)
     await layered.checkpointer.checkpoint_now()
     layered.apply(40)
@@ -229,11 +229,11 @@ async def test_installing_waits_for_a_checkpoint_and_none_runs_meanwhile(
     write_frozen = layered.store.write_frozen
     gate, checkpoint_gate = threading.Event(), threading.Event()
 
-    def write_when_told() -> None:
+    def gated_write() -> None:
         assert checkpoint_gate.wait(DEADLINE_S)
         write_frozen()
 
-    monkeypatch.setattr(layered.store, "write_frozen", write_when_told)
+    monkeypatch.setattr(layered.store, "write_frozen", gated_write)
     checkpoint = asyncio.create_task(layered.checkpointer.checkpoint_now())
     await until(lambda: layered.store.is_frozen)
 
@@ -256,7 +256,9 @@ async def test_installing_waits_for_a_checkpoint_and_none_runs_meanwhile(
     assert pairs_of(layered.store) == other.model
 
 
-async def test_installing_ends_a_full_disk(layered: Node, other: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_installing_an_image_clears_the_disk_full_condition(
+    layered: Node, other: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     layered.apply(10)
     with monkeypatch.context() as patched:
         patched.setattr(layered.store, "write_frozen", lambda: (_ for _ in ()).throw(StoreFull("no room")))
@@ -271,7 +273,7 @@ async def test_installing_ends_a_full_disk(layered: Node, other: Node, monkeypat
 
 
 @pytest.mark.full
-async def test_views_end_when_the_state_is_replaced(layered: Node, other: Node) -> None:
+async def test_installing_an_image_closes_open_captures(layered: Node, other: Node) -> None:
     layered.apply(600)
     await layered.checkpointer.checkpoint_now()
     capture = await layered.applier.capture()
@@ -279,21 +281,21 @@ async def test_views_end_when_the_state_is_replaced(layered: Node, other: Node) 
     other.apply(700)
     new = await other.applier.capture()
     await layered.applier.install(new.index, new.digest, new.chunks())
-    with pytest.raises(OSError, match="view of the state was closed") as ended:
+    with pytest.raises(OSError, match="view of the state was closed") as caught:
         list(chunks)
-    assert ended.value.errno == errno.ECANCELED
+    assert caught.value.errno == errno.ECANCELED
     assert capture.closed
 
 
-async def test_marks_that_an_installed_state_jumps_over_are_refused(layered: Node, other: Node) -> None:
+async def test_digest_requests_for_indexes_skipped_by_an_image_fail(layered: Node, other: Node) -> None:
     other.apply(30)
-    asked = asyncio.create_task(layered.applier.state_digest(20))
+    request = asyncio.create_task(layered.applier.state_digest(20))
     await asyncio.sleep(0)
     capture = await other.applier.capture()
     await layered.applier.install(capture.index, capture.digest, capture.chunks())
     async with asyncio.timeout(DEADLINE_S):
         with pytest.raises(LookupError):
-            await asked
+            await request
     with pytest.raises(LookupError):
         await layered.applier.state_digest(30)
 
@@ -340,7 +342,7 @@ async def test_an_invalid_state_is_refused_and_the_old_one_stays(layered: Node, 
     assert layered.store.index_durable == 45
 
 
-async def test_the_index_does_not_go_back_and_the_digest_has_its_length(node: Node) -> None:
+async def test_install_refuses_an_older_index_or_a_digest_of_the_wrong_length(node: Node) -> None:
     node.apply(5)
     for index, digest in ((4, NO_DIGEST), (9, b"short")):
         with pytest.raises(ValueError, match=r"goes back|16 bytes"):
@@ -352,10 +354,10 @@ async def test_the_index_does_not_go_back_and_the_digest_has_its_length(node: No
 
 @pytest.mark.parametrize(("error", "number"), [(StoreFull("no room"), errno.ENOSPC), (StoreError("bad disk"), errno.EIO)])
 @pytest.mark.parametrize("step", ["receive", "adopt"])
-async def test_what_leaves_the_old_state_is_an_os_error(
+async def test_an_install_failure_that_keeps_the_old_state_raises_os_error(
     layered: Node, monkeypatch: pytest.MonkeyPatch, step: str, error: StoreError, number: int
 ) -> None:
-    """So that the replicator, which does not know the store, can go on."""
+    """The replicator does not know the store's exceptions, and must be able to continue."""
     layered.apply(5)
 
     def fail(*_: object) -> None:
@@ -370,10 +372,10 @@ async def test_what_leaves_the_old_state_is_an_os_error(
 
 
 @pytest.mark.parametrize("step", ["sync", "environment"])
-async def test_after_a_failure_behind_the_rename_nothing_goes_on(
+async def test_an_install_failure_after_the_rename_disables_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """Above all no checkpoint: it would go into the old file, which has no name any more, and the log would be trimmed."""
+    """In particular, no checkpoint may run: it would write to the old, unlinked file, and the log would then be trimmed."""
     node = Node(LayeredStore.open(tmp_path / "state"))
     node.apply(5)
     incoming_of = node.store.receive
@@ -404,7 +406,7 @@ async def test_after_a_failure_behind_the_rename_nothing_goes_on(
     reopened.close()
 
 
-async def test_a_state_that_cannot_be_digested_stops_nothing(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_state_digest_does_not_affect_later_ones(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     layered.apply(5)
 
     def fail() -> None:
@@ -420,7 +422,7 @@ async def test_a_state_that_cannot_be_digested_stops_nothing(layered: Node, monk
     assert (await layered.applier.state_digest(layered.mark())).keys == len(layered.model)
 
 
-async def test_an_error_of_the_source_passes_through(layered: Node, tmp_path: Path) -> None:
+async def test_an_error_in_the_image_stream_propagates_and_keeps_the_old_state(layered: Node, tmp_path: Path) -> None:
     layered.apply(5)
 
     def damaged() -> Iterator[bytes]:
@@ -433,7 +435,7 @@ async def test_an_error_of_the_source_passes_through(layered: Node, tmp_path: Pa
     assert not (tmp_path / "state" / "data.mdb.incoming").exists()
 
 
-async def test_a_cancelled_install_leaves_nothing_and_another_one_follows(layered: Node, other: Node, tmp_path: Path) -> None:
+async def test_a_cancelled_install_cleans_up_and_the_next_one_succeeds(layered: Node, other: Node, tmp_path: Path) -> None:
     layered.apply(5)
     other.apply(50)
     begun, gate = threading.Event(), threading.Event()
@@ -481,7 +483,7 @@ async def test_a_store_may_be_closed_while_a_capture_is_read(layered: Node) -> N
             await reading
 
 
-async def test_in_the_middle_of_an_entry_nothing_is_captured_or_skipped(node: Node) -> None:
+async def test_capture_and_skip_are_refused_in_the_middle_of_an_entry(node: Node) -> None:
     node.apply(2)
     node.store.put(b"Ia", b"half an entry")
     with pytest.raises(RuntimeError, match="in part"):

@@ -1,4 +1,4 @@
-"""background_share.py, with a clock that only steps and rests advance."""
+"""background_share.py, with a fake clock that advances only through work and sleep."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Clock:
 
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize(("backlog", "expected"), [(0, SHARE_MIN), (BACKLOG_FULL, SHARE_MAX)])
-async def test_all_walks_and_steps_together_get_the_share_of_their_backlog(monkeypatch, workers, backlog, expected):
+async def test_all_background_work_together_gets_the_cpu_share_for_its_backlog(monkeypatch, workers, backlog, expected):
     monkeypatch.setattr(background_share, "asyncio", clock := Clock())
     monkeypatch.setattr(background_share, "time", clock)
     share = BackgroundShare(writes := SimpleNamespace(reserved=0.0), AsyncMock())

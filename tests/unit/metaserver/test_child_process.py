@@ -1,4 +1,4 @@
-"""Programs beside the server: what they write, how they end, and that the server is not copied to start them."""
+"""Child processes of the server: their output, their exit, and that no server code runs in a fork to start them."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from keelfs.metaserver import child_process
 from tests.kit.waiting import until
 
 
-async def test_what_it_writes_and_how_it_ends() -> None:
+async def test_a_child_process_reports_its_output_last_error_and_exit_code() -> None:
     text = "import sys; print('a' * 100_000, end=''); print('one\\ntwo', file=sys.stderr); sys.exit(3)"
     async with child_process.running([sys.executable, "-c", text], piped=True) as process:
-        found = b""
+        output = b""
         while piece := await process.read(1 << 16):
-            found += piece
-        assert found == b"a" * 100_000
+            output += piece
+        assert output == b"a" * 100_000
         assert await process.complaint() == "two"
         assert await process.wait() == 3
         assert await process.wait() == 3
 
 
-async def test_it_is_gone_afterwards() -> None:
+async def test_a_child_process_is_killed_and_reaped_when_its_context_exits() -> None:
     waiting: asyncio.Task[int] | None = None
     others = _children()  # of fixtures that earlier tests have started
     async with child_process.running(["sleep", "1000"]) as process:
@@ -39,14 +39,16 @@ async def test_it_is_gone_afterwards() -> None:
         os.kill(child, 0)
 
 
-async def test_a_program_that_is_not_there_is_told() -> None:
+async def test_starting_a_missing_program_raises_file_not_found() -> None:
     with pytest.raises(FileNotFoundError):
         async with child_process.running(["/no/such/program"]):
             pass
 
 
-def test_nothing_of_this_process_runs_in_the_copy(tmp_path: Path) -> None:
-    """A mirror's server stood still for ever: the copy that was to become the program waited in a library's fork handler."""
+def test_starting_a_child_process_runs_no_fork_handlers(tmp_path: Path) -> None:
+    """Regression: a mirror's server hung forever, because the forked child blocked in a library's fork handler
+    before its exec.
+    """
     trace = tmp_path / "trace"
     os.register_at_fork(after_in_child=trace.touch)
 

@@ -1,4 +1,4 @@
-"""A state whose pages are on disk only: requests wait for them beside the event loop."""
+"""A state whose pages are not in memory: requests wait for the disk without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -46,35 +46,38 @@ def evict(state: Path) -> None:
 
 
 class Disk:
-    """Holds the threads back while it is stopped. `reads`: how many they have begun."""
+    """Blocks the prefetch threads while `running` is cleared. `reads` counts the reads that they have started."""
 
     def __init__(self) -> None:
-        self.goes, self.reads = threading.Event(), 0
-        self.goes.set()
+        self.running, self.reads = threading.Event(), 0
+        self.running.set()
 
     def run(self, real: Callable[..., int], *arguments: Any) -> int:
         self.reads += 1
-        assert self.goes.wait(DEADLINE_S)
+        assert self.running.wait(DEADLINE_S)
         return real(*arguments)
 
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
-    made = Disk()
-    monkeypatch.setattr(prefetcher, "_run", partial(made.run, prefetcher._run))  # noqa: SLF001
-    yield made
-    made.goes.set()
+    gate = Disk()
+    monkeypatch.setattr(prefetcher, "_run", partial(gate.run, prefetcher._run))  # noqa: SLF001
+    yield gate
+    gate.running.set()
 
 
 @pytest.fixture(autouse=True)
 def _stays_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However slow the machine is."""
+    """Keep the prefetcher on after a page fault, however slow the machine is."""
     monkeypatch.setattr(prefetcher, "ON_PER_FAULT_S", prefetcher.ON_S)
 
 
 @asynccontextmanager
 async def cold(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
-    """Also yields the numbers of the directories. Only the first of them was read."""
+    """Run a server with a cold state. Yield its harness, a peer, and the inode numbers of the directories.
+
+    Only the first directory has been read.
+    """
     async with serving(directory):
         pass
     filled_volume.fill(directory, "vol", DIRECTORIES, FILES)
@@ -92,22 +95,25 @@ def test_a_stray_page_fault_slows_the_node_only_briefly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, on_s: float
 ) -> None:
     monkeypatch.undo()
-    now_s, taken = 100.0, 0
+    now_s, fault_count = 100.0, 0
     monkeypatch.setattr(prefetcher, "monotonic", lambda: now_s)
-    monkeypatch.setattr(prefetcher, "_faults", lambda: taken)
-    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as one:
-        one.start()
-        taken, seen = count, []
+    monkeypatch.setattr(prefetcher, "_faults", lambda: fault_count)
+    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as fetcher:
+        fetcher.start()
+        fault_count, states = count, []
         for after_s in (0, on_s * 0.9, on_s * 1.1):
             now_s = 100 + after_s
-            seen.append(one.is_on)
-    assert seen == [True, True, False]
+            states.append(fetcher.is_on)
+    assert states == [True, True, False]
 
 
 @in_loop
 async def test_a_prefetch_lists_no_key_that_was_deleted_since_the_checkpoint(tmp_path: Path) -> None:
-    """The prefetch for a step of a removal ended at an entry of the step before, and the loop waited for all the pages."""
-    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as one:
+    """Regression: the prefetch for a removal step stopped at an entry that the previous step had deleted.
+
+    The event loop then had to wait for all the pages.
+    """
+    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as fetcher:
         for key in (b"I1", b"I2", b"I3"):
             store.put(key, b"old")
         store.mark_applied(1)
@@ -115,12 +121,12 @@ async def test_a_prefetch_lists_no_key_that_was_deleted_since_the_checkpoint(tmp
         store.delete(b"I1")
         store.put(b"I2", b"new")
         store.mark_applied(2)
-        seen: list[tuple[bytes, bytes]] = []
-        await one.prefetch(prefetcher.LOG, [lambda txn: seen.extend(txn.scan(b"I"))])
-    assert seen == [(b"I2", b"new"), (b"I3", b"old")]
+        scanned: list[tuple[bytes, bytes]] = []
+        await fetcher.prefetch(prefetcher.LOG, [lambda txn: scanned.extend(txn.scan(b"I"))])
+    assert scanned == [(b"I2", b"new"), (b"I3", b"old")]
 
 
-def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
+def test_a_nonblocking_read_never_waits_for_the_disk(tmp_path: Path) -> None:
     pairs = {b"I%05d" % number: bytes(9000 if number % 50 == 7 else 100) for number in range(600)}
     with closing(LayeredStore.open(tmp_path)) as store:
         for pair in pairs.items():
@@ -129,7 +135,7 @@ def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
         store.checkpoint()
     gets = [(lambda txn, key=key: txn.get(key), value) for key, value in pairs.items()]
     after = [list(pairs.items())[at:][:2] for at in range(len(pairs) - 1)]
-    scans = [(lambda txn, key=one[0]: next(txn.scan(b"I", key)), following) for one, following in after]
+    scans = [(lambda txn, key=current[0]: next(txn.scan(b"I", key)), following) for current, following in after]
     walks = [
         (lambda txn, count=count: len(list(zip(range(count), txn.scan(b"I"), strict=False))), count) for count in range(99)
     ]
@@ -152,13 +158,13 @@ def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
 @in_loop
 async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path, disk: Disk) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
-        disk.goes.clear()
+        disk.running.clear()
         waiting = asyncio.ensure_future(peer.lookup(b"f0000150", directories[5]))
         before = disk.reads
         await until(lambda: disk.reads > before, "the prefetch")
         assert not (await peer.lookup(b"f0000000", directories[0])).errno
         assert not waiting.done()
-        disk.goes.set()
+        disk.running.set()
         assert not (await waiting).errno
         assert harness.server.resources.prefetcher.faults()["prefetch"]
 
@@ -166,31 +172,31 @@ async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path,
 @in_loop
 async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: Disk) -> None:
     async with cold(tmp_path) as (_, peer, directories):
-        asked = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
-        assert not (await peer.read(readdir=asked())).errno
+        readdir = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
+        assert not (await peer.read(readdir=readdir())).errno
         before = disk.reads
-        page = await peer.read(readdir=asked(from_name=b"f0000250"))
-        assert [one.name for one in page.entries] == [b"f0000250"]
+        page = await peer.read(readdir=readdir(from_name=b"f0000250"))
+        assert [entry.name for entry in page.entries] == [b"f0000250"]
         assert disk.reads > before
 
 
 @in_loop
 async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
-        peers, asked = [peer, await harness.peer()], pb.ReadDir(ino=directories[5], attrs=True)
-        disk.goes.clear()
+        peers, request = [peer, await harness.peer()], pb.ReadDir(ino=directories[5], attrs=True)
+        disk.running.clear()
         before = disk.reads
-        pages = asyncio.gather(*[one.read(readdir=asked) for one in peers])
+        pages = asyncio.gather(*[reader.read(readdir=request) for reader in peers])
         sessions = harness.server.leader_state.sessions
-        await until(lambda: all(sessions.get(one.attached.session).stream.in_flight for one in peers), "both requests")
-        disk.goes.set()
+        await until(lambda: all(sessions.get(reader.attached.session).stream.in_flight for reader in peers), "both requests")
+        disk.running.set()
         assert all(page.entries for page in await pages)
         assert disk.reads == before + 1
 
 
 @pytest.mark.full
 @in_loop
-async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
+async def test_page_faults_happen_in_prefetch_threads_and_not_in_the_loop(tmp_path: Path) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
 
         async def use(parent: int) -> None:
@@ -202,9 +208,9 @@ async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
                 await peer.create(b"f0000222x", parent),
                 await peer.unlink(b"f0000299", parent),
             ]
-            assert not any(one.errno for one in answers)
+            assert not any(answer.errno for answer in answers)
 
-        await use(directories[0])  # with the pages of the program, and of the keys that all requests read
+        await use(directories[0])  # loads the pages of the program, and of the keys that all requests read
         before = harness.server.resources.prefetcher.faults()
         for parent in directories[2:10:2]:
             await use(parent)
@@ -213,10 +219,10 @@ async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_changes_keep_their_order_behind_a_cold_one(tmp_path: Path, disk: Disk) -> None:
+async def test_a_change_is_not_overtaken_while_it_waits_for_the_disk(tmp_path: Path, disk: Disk) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
         other, before = await harness.peer(), disk.reads
-        disk.goes.clear()
+        disk.running.clear()
         move = pb.Rename(parent=directories[5], name=b"f0000150", parent2=peer.root, name2=b"moved")
         moved = asyncio.ensure_future(peer.change(rename=move))
         await until(lambda: disk.reads > before, "the prefetch")
@@ -224,17 +230,19 @@ async def test_changes_keep_their_order_behind_a_cold_one(tmp_path: Path, disk: 
         for _ in range(3):
             assert not (await other.lookup(b"f0000000", directories[0])).errno
         assert not moved.done()
-        disk.goes.set()
+        disk.running.set()
         assert [(await moved).errno, (await removed).errno] == [0, 0]
 
 
 @in_loop
-async def test_nobody_sees_half_of_an_entry_that_waits(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_entry_that_waits_for_the_disk_is_never_partly_visible(
+    tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
         assert not (await peer.create(b"first")).errno
-        monkeypatch.setattr(cold_requests, "_ROWS", {})  # so the applier meets the cold page
+        monkeypatch.setattr(cold_requests, "_PROBES", {})  # so the applier meets the cold page
         store, before = harness.server.store, disk.reads
-        disk.goes.clear()
+        disk.running.clear()
         create, unlink = (
             pb.Create(parent=peer.root, name=b"new", mode=0o644),
             pb.Unlink(parent=directories[5], name=b"f0000150"),
@@ -244,35 +252,37 @@ async def test_nobody_sees_half_of_an_entry_that_waits(tmp_path: Path, disk: Dis
         assert not (await peer.lookup(b"f0000000", directories[0])).errno
         assert store.get(keys.dentry(peer.root, b"new")) is None
         assert not both.done()
-        disk.goes.set()
-        assert [one.errno for one in await both] == [0, 0]
+        disk.running.set()
+        assert [response.errno for response in await both] == [0, 0]
         assert [key for key, _ in store.scan(keys.dentries(peer.root))].count(keys.dentry(peer.root, b"new")) == 1
 
 
 @pytest.mark.full
 @in_loop
-async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replicas_agree_whichever_node_had_to_wait_for_its_disk(
+    tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with grown(tmp_path, ("n1", "n2")) as nodes:
-        for waits in nodes:
+        for cold_node in nodes:
 
             def attempt(self: Prefetcher, work: Callable[[], object]) -> None:
                 work()
                 raise WouldBlock
 
-            chosen, before = waits.server.resources.prefetcher, disk.reads
+            chosen, before = cold_node.server.resources.prefetcher, disk.reads
             monkeypatch.setattr(Prefetcher, "attempt", attempt)
             monkeypatch.setattr(Prefetcher, "is_on", property(lambda self, chosen=chosen: self is chosen))
             peer = await Site(nodes, "vol").mount(nodes[1])
-            made = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=waits.name.encode(), mode=0o755)))
-            assert ino_of(await peer.create(b"f", made)) == ino_of(await peer.lookup(b"f", made))
+            directory = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=cold_node.name.encode(), mode=0o755)))
+            assert ino_of(await peer.create(b"f", directory)) == ino_of(await peer.lookup(b"f", directory))
             assert disk.reads > before
         assert len(await digests(nodes)) == 1
 
 
 @pytest.mark.full
 @pytest.mark.needs("cgroups")
-def test_a_state_four_times_as_large_as_the_page_cache(tmp_path: Path) -> None:
-    """Counts, because times mean nothing on a busy machine. `python -m bench.cold_state` checks those."""
+def test_prefetching_keeps_faults_off_the_loop_if_the_state_exceeds_the_cache(tmp_path: Path) -> None:
+    """Compare fault counts, because times are meaningless on a busy machine. `python -m bench.cold_state` checks the times."""
     rows, _ = cold_state.measure(tmp_path, 1_000_000, 4, 1000)
     print(cold_state.table(rows))
     waited = {(row.load, row.prefetches): row.loop_faults / row.cold_per_s for row in rows if row.cold_per_s}

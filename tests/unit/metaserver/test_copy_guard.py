@@ -44,7 +44,7 @@ def _file_system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.full
 @pytest.mark.usefixtures("_file_system")
-async def test_a_copy_starts_only_after_the_command_in_the_message(tmp_path: Path) -> None:
+async def test_a_copied_data_directory_starts_only_after_the_suggested_command(tmp_path: Path) -> None:
     await start(tmp_path / "data")
     copy = shutil.copytree(tmp_path / "data", tmp_path / "a copy")
     await refusal(copy)
@@ -58,7 +58,7 @@ async def test_a_copy_starts_only_after_the_command_in_the_message(tmp_path: Pat
 async def test_the_doctor_says_why_no_server_starts_on_a_copy(tmp_path: Path) -> None:
     await start(data := tmp_path / "data")
     copy = shutil.copytree(data, tmp_path / "copy")
-    blockers = [machine._server(DataDirectory(one, "")).blocker for one in (data, copy)]  # noqa: SLF001
+    blockers = [machine._server(DataDirectory(path, "")).blocker for path in (data, copy)]  # noqa: SLF001
     assert blockers == ["", f"{copy} is a copy of a data directory"]
 
 
@@ -76,13 +76,13 @@ async def test_fsck_does_not_compare_a_copy_with_the_store(tmp_path: Path, capsy
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
     group = shutil.copytree(copy / "state", copy / "groups" / "2" / "state").parent
     for data, metadata_only, code in ((copy, True, 0), (copy, False, FsckExitCode.USAGE), (group, False, FsckExitCode.USAGE)):
-        with pytest.raises(typer.Exit) as ended:
+        with pytest.raises(typer.Exit) as caught:
             await asyncio.to_thread(fsck, data=data, group=1, metadata_only=metadata_only, processes=1)
-        assert ended.value.exit_code == code
+        assert caught.value.exit_code == code
     assert "is a copy of a data directory" in capsys.readouterr().err
 
 
-async def test_a_damaged_record_counts_as_a_copy(tmp_path: Path) -> None:
+async def test_a_damaged_guard_file_counts_as_a_copy(tmp_path: Path) -> None:
     (tmp_path / copy_guard.FILE_NAME).write_bytes(b"\xff" * 1000)
     await refusal(tmp_path)
 
@@ -100,17 +100,17 @@ async def test_a_copy_of_a_restored_directory_that_has_never_run_is_refused(tmp_
 async def test_a_pod_waits_in_its_first_container_until_its_copy_is_confirmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[str] = []
-    monkeypatch.setattr(meta, "say", said.append)
-    monkeypatch.setattr(meta, "_AGAIN_S", 0.01)
+    messages: list[str] = []
+    monkeypatch.setattr(meta, "say", messages.append)
+    monkeypatch.setattr(meta, "_RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(membership, "prepare", lambda data, *_: "too early" if copy_guard.is_copy(data) else "prepared")
     guard = tmp_path / copy_guard.FILE_NAME
     guard.write_text("1 1\n")
     joining = asyncio.create_task(asyncio.to_thread(meta.join, "keelfs-meta-1", *[tmp_path] * 6, namespace="storage"))
     try:
-        await until(lambda: said, "the pod to say what it waits for")
+        await until(lambda: messages, "the pod to say what it waits for")
     finally:
         guard.unlink()
         await asyncio.wait_for(joining, DEADLINE_S)
-    assert said[0].endswith(f"kubectl -n storage exec keelfs-meta-1 -c join -- rm {guard}")
-    assert said[1:] == ["prepared"]
+    assert messages[0].endswith(f"kubectl -n storage exec keelfs-meta-1 -c join -- rm {guard}")
+    assert messages[1:] == ["prepared"]

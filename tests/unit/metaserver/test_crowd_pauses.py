@@ -1,4 +1,4 @@
-"""Causes of long pauses that `bench.sessions` has found."""
+"""Regression tests for long pauses in clusters with thousands of sessions."""
 
 # ruff: noqa: SLF001
 from __future__ import annotations
@@ -22,12 +22,12 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 
 
-def test_the_objects_of_new_mounts_do_not_pile_up_for_one_collection() -> None:
-    before, interval_s, kept, young = gc.get_threshold(), sys.getswitchinterval(), [], []
+def test_new_mounts_do_not_accumulate_objects_for_one_long_gc_pause() -> None:
+    before, interval_s, objects, young = gc.get_threshold(), sys.getswitchinterval(), [], []
 
     def attach_many(_: object) -> None:
         for _ in range(10):
-            kept.extend([[] for _ in range(20_000)])
+            objects.extend([[] for _ in range(20_000)])
             young.append(len(gc.get_objects(0)) + len(gc.get_objects(1)))
 
     gc.collect(1)
@@ -46,19 +46,19 @@ def test_the_objects_of_new_mounts_do_not_pile_up_for_one_collection() -> None:
 async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(
     monkeypatch, connection: str, ttl_s: int, wait_s: int
 ) -> None:
-    """A dead node's mounts need up to 15 s to attach. When they dialed after 12 s, they needed 33 s."""
+    """Regression: a dead node's mounts need up to 15 s to attach. When they redialed after 12 s, they needed 33 s."""
     node = parse_address("n1:7420")
     placement = Placement(AUTO, nodes=(node,), round_trips_s={node: 0.001})
     addresses = [node, parse_address("n2:7420")]
     dialer = Dialer(addresses, pb.Attach, Mock(token=None, note=None, refusal=lambda address: None), Timeouts(), placement)
     dialer._use(Mock(address=node, attached=pb.Attached(session=1, sessions=10_000, ttl_ms=1000 * ttl_s, leader=str(node))))
     monkeypatch.setattr(Standby, "address", node if connection == "standby" else None)
-    monkeypatch.setattr(dialer, "_outcome", outcome := AsyncMock())
+    monkeypatch.setattr(dialer, "_wait_for_attempt", outcome := AsyncMock())
     await dialer._search(node, False, Mock() if connection == "kept" else None)
     assert outcome.call_args.args[-1] == wait_s
 
 
-async def test_a_proxy_of_thousands_waits_for_its_link_before_it_sends_them_to_the_leader() -> None:
+async def test_a_crowded_proxy_waits_for_its_link_before_it_redirects_its_mounts() -> None:
     proxy = Mock(_link=Mock(get=lambda: None, replaced=AsyncMock()), _sessions=range(3000))
     with patch("asyncio.timeout") as timeout:
         await ProxiedSessions._linked(proxy)
@@ -66,7 +66,7 @@ async def test_a_proxy_of_thousands_waits_for_its_link_before_it_sends_them_to_t
 
 
 def test_the_late_attach_of_a_killed_process_does_not_end_its_successor() -> None:
-    """A proxy without a leader cannot refuse it."""
+    """A proxy without a leader cannot refuse that attach."""
     Stream.make_way(stream := Mock(process=9), 7)
     stream.end.assert_called_once_with(REPLACED)
 

@@ -1,4 +1,6 @@
-"""What lets one leader serve thousands of sessions, shown with a few. `python -m bench.sessions` has the real numbers."""
+"""The mechanisms that let one leader serve thousands of sessions, at a small scale. `python -m bench.sessions` runs at full
+scale.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ FILES, PAGE = 100, 40
 
 async def fill(peer: Peer, parent: int) -> list[int]:
     creates = [pb.Create(parent=parent, name=b"%d" % at, mode=0o644) for at in range(FILES)]
-    return [ino_of(await peer.change(create=one)) for one in creates]
+    return [ino_of(await peer.change(create=create)) for create in creates]
 
 
 async def listed(peer: Peer, ino: int, packed_limit: int = 0) -> tuple[list[pb.DirEntry], int]:
@@ -75,7 +77,9 @@ async def served(tmp_path: Path) -> AsyncIterator[Harness]:
 
 
 @pytest.mark.full
-async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_listing_pages_are_shared_and_reflect_every_change(
+    served: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     writer, reader = await served.peer(), await served.peer()
     root, pages = writer.root, served.server.leader_state.pages
     files = await fill(writer, root)
@@ -93,7 +97,7 @@ async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, mo
         assert not (await writer.change(**change)).errno
         after = [(await listed(reader, root, packed))[0] for packed in (4096, 4096, 0)]
         with monkeypatch.context() as patched:
-            patched.setattr(listing_pages.ListingPages, "_kept", lambda *_: None)
+            patched.setattr(listing_pages.ListingPages, "_cached", lambda *_: None)
             assert after == [(await listed(reader, root))[0]] * 3 != [before[0]] * 3
     late = await served.peer()
     await listed(late, root, 4096)
@@ -105,7 +109,7 @@ async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, mo
 
 
 @pytest.mark.full
-async def test_mounts_that_read_in_step_get_several_pages_at_once(served: Harness) -> None:
+async def test_repeated_listings_get_several_cached_pages_at_once(served: Harness) -> None:
     peer = await served.peer()
     await fill(peer, peer.root)
     counts = []
@@ -117,7 +121,7 @@ async def test_mounts_that_read_in_step_get_several_pages_at_once(served: Harnes
 
 
 @pytest.mark.full
-async def test_a_kept_page_hides_a_directory_that_is_leased_later(served: Harness) -> None:
+async def test_a_cached_page_hides_the_attributes_of_a_directory_that_is_leased_later(served: Harness) -> None:
     writer, reader = await served.peer(), await served.peer()
     inner = ino_of(await writer.change(mkdir=pb.MkDir(parent=writer.root, name=b"d", mode=0o755)))
     await fill(writer, writer.root)
@@ -128,11 +132,11 @@ async def test_a_kept_page_hides_a_directory_that_is_leased_later(served: Harnes
         return not (await holder.read(acquire_lease=pb.AcquireLease(ino=inner, entries_max=10))).errno
 
     await until(acquired, "the lease")
-    assert [bool((await listed(one, one.root))[0][0].attr) for one in (reader, holder, reader)] == [False, True, False]
+    assert [bool((await listed(peer, peer.root))[0][0].attr) for peer in (reader, holder, reader)] == [False, True, False]
 
 
 @pytest.mark.full
-async def test_a_kept_page_respects_grants(tmp_path: Path) -> None:
+async def test_a_cached_listing_page_respects_grants(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         admin = await site.admin.peer()
@@ -143,9 +147,9 @@ async def test_a_kept_page_respects_grants(tmp_path: Path) -> None:
         for _ in range(2):
             await listed(admin, names_only)
         assert len(site.server.leader_state.pages)
-        asking = pb.ReadDir(ino=names_only, limit=PAGE, attrs=True, packed_limit=4096)
-        assert (await confined.read(readdir=asking)).errno == errno.ENOENT
-        assert not any(one.attr for one in (await listed(user, names_only, 4096))[0])
+        request = pb.ReadDir(ino=names_only, limit=PAGE, attrs=True, packed_limit=4096)
+        assert (await confined.read(readdir=request)).errno == errno.ENOENT
+        assert not any(entry.attr for entry in (await listed(user, names_only, 4096))[0])
 
 
 @pytest.mark.parametrize("part", [b"x", packed_entries.pack(b"\xff"), packed_entries.pack(b"\x58\x01" * (9 << 20))], ids=len)
@@ -155,7 +159,7 @@ async def test_damaged_or_huge_packed_entries_are_an_error(part: bytes) -> None:
     assert response.errno == errno.EIO
 
 
-async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
+async def test_a_new_stream_does_not_inherit_the_watches_of_a_closed_one() -> None:
     interest = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles())
     streams = [bare_stream(volume=1, session=at) for at in range(1, 65)]
     for stream in streams:
@@ -165,7 +169,7 @@ async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
     for at, stream in enumerate(streams[:10]):
         interest.leave(stream)
         interest.join(bare_stream(volume=1, session=100 + at))
-        assert interest.watchers(inode) == {one.session for one in streams[at + 1 :]}
+        assert interest.watchers(inode) == {watcher.session for watcher in streams[at + 1 :]}
 
 
 async def test_lanes_without_write_capacity_do_not_hold_up_others_and_keep_their_order() -> None:
@@ -183,7 +187,7 @@ async def test_lanes_without_write_capacity_do_not_hold_up_others_and_keep_their
     assert not share.has_work
 
 
-async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) -> None:
+async def test_renewals_are_charged_only_above_the_normal_rate_of_a_mount(served: Harness) -> None:
     peer = await served.peer(acknowledges=True)
     state = served.server.leader_state
     session = state.sessions.get(peer.attached.session)
@@ -198,7 +202,7 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
 
 
 @pytest.mark.full
-async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grant_reviews_in_batches_reach_all_sessions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
     monkeypatch.setattr(supervision, "REVIEW_S", 0.01)
     async with secured(tmp_path) as site:
@@ -207,10 +211,10 @@ async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeyp
         await admin.change(mkdir=pb.MkDir(parent=admin.root, name=b"d", mode=0o755))
         peers = [await site.mounted("a", path=b"d") for _ in range(5)]
         await admin.change(rename=pb.Rename(parent=admin.root, name=b"d", parent2=admin.root, name2=b"e"))
-        assert {(await one.ending())[1] for one in peers} == {"grant-changed"}
+        assert {(await peer.ending())[1] for peer in peers} == {"grant-changed"}
 
 
-async def test_no_session_expires_while_others_are_still_returning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_session_expires_while_others_are_still_reconnecting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path) as harness:
         first, second = [(await harness.peer()).attached for _ in range(2)]
     monkeypatch.setattr(sessions, "EXTENSION_S", 1000)
@@ -256,8 +260,8 @@ async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
 
 async def test_the_defaults_allow_one_identity_ten_thousand_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
-        most = descriptors.sessions(ServerConfig(tmp_path).sessions_max, 20_000)
-        assert 10_000 < session_limits.of_name(harness.server.policy, "class", most) < most
+        sessions_max = descriptors.sessions(ServerConfig(tmp_path).sessions_max, 20_000)
+        assert 10_000 < session_limits.of_name(harness.server.policy, "class", sessions_max) < sessions_max
     for limit in (descriptors.ENOUGH, 8192, 20_000):
         config = ServerConfig(tmp_path, sessions_max=descriptors.sessions(1 << 20, limit))
         assert descriptors.shares(config, limit) == descriptors.shares(config, 1 << 30), "no port is cut"
@@ -279,9 +283,9 @@ async def port_of(current: Any, limits: PortLimits) -> AsyncIterator[Any]:
         yield port, connect
 
 
-async def test_a_crowd_waits_for_the_port_and_loses_no_opening(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 1000)
-    monkeypatch.setattr(listener, "CLIENT_PATIENCE_S", 1000)
+async def test_a_crowd_queues_at_the_client_port_and_loses_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "CROWD_TIMEOUT_S", 1000)
+    monkeypatch.setattr(listener, "CLIENT_TIMEOUT_S", 1000)
     async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (port, connect):
         crowd = [await connect(source) for source in range(1, 21)]
         await until(lambda: port.counts()[0] == 8)
@@ -289,12 +293,12 @@ async def test_a_crowd_waits_for_the_port_and_loses_no_opening(monkeypatch: pyte
             writer.write(MAGIC + framed(b"x"))
             assert STARTING.detail.encode() in await reader.read()
         silent = [await connect(source) for source in range(1, 10)]
-        monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 0)
+        monkeypatch.setattr(listener, "CROWD_TIMEOUT_S", 0)
         assert await silent[0][0].read() == b""
 
 
 async def test_silent_connections_from_many_addresses_do_not_count_as_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 1000)
+    monkeypatch.setattr(listener, "CROWD_TIMEOUT_S", 1000)
     async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (_, connect):
         _silent = [await connect(source) for source in range(1, 9)]
         reader, writer = await connect(9)
@@ -302,7 +306,7 @@ async def test_silent_connections_from_many_addresses_do_not_count_as_a_crowd(mo
         assert STARTING.detail.encode() in await asyncio.wait_for(reader.read(), 60)
 
 
-async def test_a_node_that_does_not_lead_redirects_only_so_many(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_port, "REDIRECTS_PER_S", 0)
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
@@ -313,9 +317,14 @@ async def test_a_node_that_does_not_lead_redirects_only_so_many(tmp_path: Path, 
         assert refused.value.end is None
 
 
-async def test_a_client_is_more_patient_in_a_crowd() -> None:
+async def test_a_client_detects_a_crowd_and_waits_longer_before_probing() -> None:
     pulse = Pulse()
     assert [Doubt.PROBE in pulse.tick(at, 0, waiting=True, patience_s=1.0) for at in range(1, 5)] == [False] * 3 + [True]
     leader, other, lost = Address("a", 1), Address("b", 1), partial(StreamEnded, StreamEnd.LOST, "")
     answers = (lost(verdict=True, hint=leader), lost(reset=True), lost(pending=True), lost())
-    assert [NotFound([(leader, lost(pending=True)), (other, one)]).is_crowded for one in answers] == [True, True, False, False]
+    assert [NotFound([(leader, lost(pending=True)), (other, answer)]).is_crowded for answer in answers] == [
+        True,
+        True,
+        False,
+        False,
+    ]

@@ -1,4 +1,4 @@
-"""A server without any load notices its faults, and their end."""
+"""An idle server detects faults of its disk and its stores, and their recovery."""
 
 from __future__ import annotations
 
@@ -60,19 +60,19 @@ async def take_ownership(site: Harness, name: str) -> None:
         await asyncio.to_thread(lambda: store_owner.take_ownership_at(client, client.volume(name), store_owner.Effort.FORCED))
 
 
-async def test_a_disk_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    mended, sync = threading.Event(), os.fdatasync
+async def test_a_hanging_disk_is_reported_until_it_recovers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    recovered, sync = threading.Event(), os.fdatasync
     async with serving(tmp_path, volume=False) as site:
         await until(lambda: site.server.resources.vitals.described().index_due == site.server.store.index_applied > 0)
-        monkeypatch.setattr(os, "fdatasync", lambda descriptor: mended.wait(60) and sync(descriptor))
+        monkeypatch.setattr(os, "fdatasync", lambda descriptor: recovered.wait(60) and sync(descriptor))
         try:
             await await_verdict(site, "hangs: a write has been waiting")
         finally:
-            mended.set()
+            recovered.set()
         await await_verdict(site, "hangs", present=False)
 
 
-async def test_a_store_that_is_full_or_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_or_unmounted_store_is_reported_until_it_recovers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
         await make_owned_volume(site, objects := tmp_path / "objects")
         with monkeypatch.context() as patch:
@@ -104,7 +104,9 @@ async def test_the_leader_checks_reported_store_errors_with_a_write(tmp_path: Pa
         await await_verdict(site, "the store of", present=False)
 
 
-async def test_a_store_that_begins_to_deny_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_that_starts_to_deny_writes_is_reported_until_it_recovers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bucket_keys, "is_full", write := Mock(return_value=False))
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
         await make_owned_volume(site, tmp_path / "objects")
@@ -126,7 +128,9 @@ async def test_a_store_that_begins_to_deny_writes(tmp_path: Path, monkeypatch: p
         ("presigned", errno.EACCES, {1, 2}, 3, "refused"),
     ],
 )
-async def test_which_writes_are_made_and_count(access: str, code: int, suspected: set[int], writes: int, error: str) -> None:
+async def test_write_probes_repeat_on_suspicion_and_denials_count_only_if_presigned(
+    access: str, code: int, suspected: set[int], writes: int, error: str
+) -> None:
     probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(code, "refused") if code else None)
     objects = Mock(owners=AsyncMock(return_value=[None]), lacks_space=AsyncMock(return_value=False), try_write=write)
     volumes = [Mock(id=number, settings_json=json.dumps({"store": "s3://b", "data_access": access})) for number in (1, 2)]
@@ -137,7 +141,9 @@ async def test_which_writes_are_made_and_count(access: str, code: int, suspected
 
 
 @pytest.mark.parametrize("code", [errno.EROFS, errno.EIO])
-def test_a_write_probe_excuses_only_a_lack_of_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_a_write_probe_reports_eacces_only_for_a_denied_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
     monkeypatch.setattr(LocalDir, "_write", Mock(side_effect=[OSError(errno.EACCES, "denied"), OSError(code, "broken")]))
     bucket = _Bucket(f"file://{tmp_path}")
     for text in ("denied", "broken"):
@@ -155,11 +161,13 @@ def test_write_probes_do_not_pile_up(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("moves_away", [False, True])
-async def test_a_write_hangs_in_a_shared_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moves_away: bool) -> None:
-    """The other volume's reads must not hide it, nor must the first volume's departure."""
-    mended, read_volume = threading.Event(), reads.volume
+async def test_a_hanging_write_to_a_shared_store_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moves_away: bool
+) -> None:
+    """Neither the other volume's successful reads nor a move of the first volume may hide the hanging write."""
+    recovered, read_volume = threading.Event(), reads.volume
     monkeypatch.setattr(health, "STORE_FAILING_S", 0.5)
-    monkeypatch.setattr(bucket_keys, "is_full", write := Mock(side_effect=lambda *_: not mended.wait(120)))
+    monkeypatch.setattr(bucket_keys, "is_full", write := Mock(side_effect=lambda *_: not recovered.wait(120)))
     monkeypatch.setattr(MountReports, "recent", lambda *_: TallySummary(store=9, store_errors=9))
 
     def after_move(txn: ReadTxn, number: int) -> object:
@@ -180,11 +188,13 @@ async def test_a_write_hangs_in_a_shared_store(tmp_path: Path, monkeypatch: pyte
                 monkeypatch.setattr(store_watch, "reads", Mock(volume=after_move, volumes=reads.volumes))
             await await_verdict(site, f"volume {'other' if moves_away else 'vol'} fails: it does not answer")
         finally:
-            mended.set()
+            recovered.set()
 
 
-async def test_a_store_that_this_leader_has_never_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A failover or a restart made a failing store look healthy."""
+async def test_a_failing_store_is_reported_even_if_this_leader_never_read_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a failover or a restart made a failing store look healthy."""
     monkeypatch.setattr(ownership, "owners", read := Mock(return_value=[]))
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
         await site.make_volume(store=f"file://{tmp_path}")
@@ -194,13 +204,13 @@ async def test_a_store_that_this_leader_has_never_read(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize(("resent", "arrived_twice", "counts"), [(9, 0, (9, 0)), (0, 9, (0, 9)), (9, 9, (0, 0))])
-def test_only_the_networks_own_faults_count(resent: int, arrived_twice: int, counts: tuple[int, int]) -> None:
+def test_link_evidence_ignores_spurious_retransmissions(resent: int, arrived_twice: int, counts: tuple[int, int]) -> None:
     former_connection = LinkCounts(50, 70, 5000, 0)
     link = vitals.link_evidence([None, former_connection, LinkCounts(50, 0, 1, 0), LinkCounts(50, resent, 101, arrived_twice)])
     assert (link.sent, link.lost, link.duplicated) == (100, *counts)
 
 
-async def test_another_volume_repeats_the_failed_write_of_a_destroyed_one() -> None:
+async def test_a_failed_write_probe_is_retried_until_its_store_has_no_volume() -> None:
     probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(errno.ENOSPC, "it is full"))
     for number in (1, 2):
         volume = Mock(id=number, settings_json='{"store": "s3://b"}')

@@ -1,4 +1,4 @@
-"""States that go back or fork: no number is used twice, and only the cluster that owns the store accepts writes."""
+"""Restored and forked states: no number is used twice, and only the cluster that owns the store accepts writes."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def restored(file: Path, data: Path) -> AsyncIterator[Harness]:
 
 
 async def numbers(site: Harness) -> tuple[int, int, int]:
-    """The first of COUNT slice numbers, an inode number and a session number."""
+    """Allocate and return the first of COUNT slice numbers, an inode number and a session number."""
     peer = await site.peer()
     allocated = await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=COUNT))
     return allocated.first_id, ino_of(await peer.create(b"%d" % allocated.first_id)), peer.attached.session
@@ -102,7 +102,7 @@ def require_distinct(*used: tuple[int, int, int]) -> None:
     assert len(set(inodes)) == len(set(sessions)) == len(used)
 
 
-async def test_the_note_of_an_earlier_server_does_not_mislead_the_clients_of_a_test(
+async def test_the_test_harness_ignores_the_certificate_note_of_an_earlier_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -114,7 +114,7 @@ async def test_the_note_of_an_earlier_server_does_not_mislead_the_clients_of_a_t
 
 
 @pytest.mark.full
-async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Path) -> None:
+async def test_restored_and_recovered_clusters_never_allocate_the_same_number(tmp_path: Path) -> None:
     async with original(tmp_path) as site:
         await site.peer()
         await save(site, tmp_path / "monday")
@@ -132,7 +132,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
 
 
 @pytest.mark.full
-async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luck(
+async def test_an_adoption_skips_the_former_owners_numbers_even_without_randomness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distances, "spread", lambda: 0)
@@ -154,7 +154,7 @@ async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_origin
     for name in ("first", "copy"):
         async with serving(tmp_path / name, volume=False) as site:
             firsts.append((await numbers(site))[0])
-            assert (await numbers(site))[0] == firsts[-1] + COUNT  # once for each start
+            assert (await numbers(site))[0] == firsts[-1] + COUNT  # numbers are skipped only once for each start
     assert min(firsts) > forks.RESTART
     assert firsts[0] != firsts[1]
 
@@ -170,20 +170,20 @@ async def is_refused(peer: Peer) -> bool:
 
 async def problems(site: Harness) -> str:
     view = await asyncio.to_thread(cluster_view.look, [site.admin], admin)
-    return "\n".join(one.text for one in judge(view).problems)
+    return "\n".join(problem.text for problem in judge(view).problems)
 
 
-async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes_it_back(tmp_path: Path) -> None:
+async def test_a_volume_is_read_only_while_another_cluster_owns_its_store(tmp_path: Path) -> None:
     async with original(tmp_path, buckets=BucketKeys()) as site:
         await site.make_volume("other")
-        peer, neighbour = await site.peer(), await site.peer(volume="other")
+        peer, neighbor = await site.peer(), await site.peer(volume="other")
         await peer.create(b"kept")
         adopt(tmp_path)
         await until(lambda: is_refused(peer))
         assert "its store belongs to volume 'vol' of cluster 'other'" in (await peer.unlink(b"kept")).detail
         assert "volume 'vol' accepts no writes" in await problems(site)
         assert not (await peer.lookup(b"kept")).errno
-        assert not await is_refused(neighbour)
+        assert not await is_refused(neighbor)
     async with serving(tmp_path / "first", volume=False) as site:  # a leader that cannot read the store knows it too
         peer = await site.peer()
         assert await is_refused(peer)
@@ -192,28 +192,30 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes
         assert "accepts no writes" not in await problems(site)
 
 
-@pytest.mark.parametrize("trouble", ["gone", "garbled"])
-async def test_a_store_in_trouble_is_not_lost(tmp_path: Path, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, owners = [], BucketKeys.of_volume
-    monkeypatch.setattr(BucketKeys, "of_volume", lambda *arguments: looks.append(0) or owners(*arguments))
+@pytest.mark.parametrize("damage", ["gone", "garbled"])
+async def test_a_missing_or_garbled_ownership_record_does_not_block_writes(
+    tmp_path: Path, damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks, owners = [], BucketKeys.of_volume
+    monkeypatch.setattr(BucketKeys, "of_volume", lambda *arguments: checks.append(0) or owners(*arguments))
     async with original(tmp_path, buckets=BucketKeys()) as site:
-        if trouble == "gone":
+        if damage == "gone":
             shutil.rmtree(tmp_path / "objects")
         else:
             (tmp_path / "objects" / ownership.record_key("vol")).write_text("<html>")
         peer = await site.peer()
-        await until(lambda: len(looks) > 3)
+        await until(lambda: len(checks) > 3)
         assert not await is_refused(peer)
 
 
-def test_the_record_in_a_previous_store_is_not_read_while_the_store_is_away(tmp_path: Path) -> None:
+def test_ownership_is_not_read_from_the_previous_store_during_an_outage(tmp_path: Path) -> None:
     (tmp_path / "objects").mkdir()
     adopt(tmp_path)
     with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/away", previous_store=f"file://{tmp_path}/objects"))) as store:
         assert owner_watch.read_owners(store, ["vol"], ownership.OwnerId("own", "uuid")) == []
 
 
-async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:
+async def test_a_false_ownership_report_blocks_only_the_reporting_session(tmp_path: Path) -> None:
     async with original(tmp_path) as site:
         liar, innocent = await site.peer(), await site.peer()
         await liar.read(report_owner=pb.StoreOwner(cluster="other", name="vol"))
@@ -225,9 +227,9 @@ async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:
 
 async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path: Path) -> None:
     async def can_write() -> bool:
-        made = pb.MkDir(parent=meta.root, name=b"%d" % time.monotonic_ns(), mode=0o755)
+        mkdir = pb.MkDir(parent=meta.root, name=b"%d" % time.monotonic_ns(), mode=0o755)
         try:
-            return bool(await meta.change(pb.Request(mkdir=made)))
+            return bool(await meta.change(pb.Request(mkdir=mkdir)))
         except FsError as error:
             return error.errno != errno.EROFS
 

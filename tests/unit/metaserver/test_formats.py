@@ -52,28 +52,28 @@ async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path:
         async def answer() -> str:
             return next(iter([await finalize(node.harness) for node in nodes if node.leads]), "")
 
-        async def says(text: str) -> None:
-            async def look() -> bool:
+        async def wait_for_answer(text: str) -> None:
+            async def matches() -> bool:
                 return text in await answer()
 
-            await until(look, text)
+            await until(matches, text)
 
-        await says(f"{OLD} to {OLD}")
+        await wait_for_answer(f"{OLD} to {OLD}")
         await nodes[1].stop()
-        await says("n2 is not connected")
-        monkeypatch.setattr(formats, "NEWEST", NEW)  # a node tells the others what was valid when it started
+        await wait_for_answer("n2 is not connected")
+        monkeypatch.setattr(formats, "NEWEST", NEW)  # a node advertises the formats that it supported when it started
         await nodes[1].start()
-        await says(f"supports format {OLD}, and the leader {NEW}")
+        await wait_for_answer(f"supports format {OLD}, and the leader {NEW}")
         assert {formats.of_state(node.server.store) for node in nodes} == {OLD}
         for node in (nodes[2], nodes[0]):
             await node.stop()
             await node.start()
-        await says(f"to {NEW}")
+        await wait_for_answer(f"to {NEW}")
         await until(lambda: {formats.of_state(node.server.store) for node in nodes} == {NEW}, "the format on all nodes")
         assert len(await digests(nodes)) == 1
 
 
-async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses(
+async def test_a_new_operation_needs_finalize_after_which_an_old_release_cannot_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
@@ -115,7 +115,7 @@ async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_ac
     "item",
     [raft_pb2.Item(raise_format={"format": formats.NEWEST + 1}), raft_pb2.Item(seq=1), raft_pb2.Item(client=b"\xfa\x7f\x00")],
 )
-async def test_a_log_entry_of_a_newer_release_says_what_to_do(item: raft_pb2.Item) -> None:
+async def test_a_log_entry_of_a_newer_release_is_refused_with_advice(item: raft_pb2.Item) -> None:
     with pytest.raises(CorruptState, match="install that release"):
         log_format.decode_entry(1, raft_pb2.LogEntry(items=[item]).SerializeToString())
 

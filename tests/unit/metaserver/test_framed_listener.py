@@ -33,12 +33,14 @@ ATTACH = framed(pb.ClientFrame(attach=pb.Attach(volume="v")).SerializeToString()
 
 
 class FakeService:
-    """What FramedListener asks of SessionStreams. Answers every request with its id; `full` makes it busy."""
+    """A fake of the SessionStreams behind FramedListener. Answers every request with its ID, and is busy while
+    `full` is set.
+    """
 
     def __init__(self) -> None:
         self.streams: list[Stream] = []
-        self.left = 0
-        self.taken: list[bytes] = []
+        self.leave_count = 0
+        self.received: list[bytes] = []
         self.full = False
         self.refusal: Ending | None = None
         self.gate: asyncio.Event | None = None
@@ -59,7 +61,7 @@ class FakeService:
     def take(self, session: object, stream: Stream, raw: bytes) -> None:
         if stream.ending is not None:
             return
-        self.taken.append(raw)
+        self.received.append(raw)
         frame = pb.ClientFrame.FromString(raw)
         for request in map(pb.Request.FromString, frame.requests):
             stream.frame.responses.add(id=request.id, data=request.setxattr.value)
@@ -80,11 +82,11 @@ class FakeService:
         self._relief.set()
 
     def leave(self, session: object, stream: Stream) -> None:
-        self.left += 1
+        self.leave_count += 1
 
 
 class Raw:
-    """A connection that sends what it is told, and takes apart what comes."""
+    """A connection that sends arbitrary bytes, and parses the frames that it receives."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -111,7 +113,7 @@ class Raw:
         return await asyncio.wait_for(self.reader.read(), DEADLINE_S)
 
     async def end(self) -> pb.End:
-        """How the server ends it; asserts that it closes then."""
+        """Return the server's End message, and assert that the server then closes the connection."""
         frame = await self.next()
         while frame is not None and not frame.HasField("end"):
             frame = await self.next()
@@ -169,7 +171,7 @@ def ask(*numbers: int, data: bytes = b"") -> bytes:
 # --- a stream ---
 
 
-async def test_frames_in_pieces_of_every_size() -> None:
+async def test_frames_are_reassembled_from_pieces_of_any_size() -> None:
     async with listening() as port:
         stream = MAGIC + ATTACH + ask(1) + PING + ask(2, 3) + ask(4, data=bytes(300_000))
         for size in (1, 3, 7, 100_000):
@@ -183,16 +185,16 @@ async def test_frames_in_pieces_of_every_size() -> None:
                 assert (await raw.next()) is not None
                 continue
             raw.send(stream[min(len(stream), 400 * size) :])
-            seen: list[int] = []
+            responses: list[int] = []
             frame = await raw.next()
             assert frame is not None
-            while seen != [1, 2, 3, 4]:
+            while responses != [1, 2, 3, 4]:
                 frame = await raw.next()
                 assert frame is not None
-                seen += [response.id for response in frame.responses]
+                responses += [response.id for response in frame.responses]
 
 
-async def test_answers_of_one_turn_share_a_frame() -> None:
+async def test_answers_from_one_loop_iteration_share_a_frame() -> None:
     async with listening() as port:
         raw = await port.attached()
         raw.send(ask(1) + ask(2) + ask(3))
@@ -206,17 +208,17 @@ async def test_a_ping_is_answered_and_counts_as_a_sign_of_life() -> None:
         raw = await port.attached()
         raw.send(PING)
         assert await asyncio.wait_for(raw.reader.readexactly(4), DEADLINE_S) == PING
-        assert port.service.taken == [b""]
+        assert port.service.received == [b""]
 
 
-async def test_a_refused_attach_says_everything() -> None:
+async def test_a_refused_attach_carries_the_code_reason_detail_errno_and_leader() -> None:
     async with listening() as port:
         port.service.refusal = Ending(pb.End.UNAVAILABLE, "not-leader", "ask n2", 11, "10.0.0.2:7420")
         end = await (await port.raw(MAGIC + ATTACH)).end()
         assert (end.code, end.reason, end.detail, end.errno, end.leader) == (14, "not-leader", "ask n2", 11, "10.0.0.2:7420")
 
 
-async def test_what_was_answered_leaves_before_the_end() -> None:
+async def test_pending_answers_are_sent_before_the_end_frame() -> None:
     async with listening() as port:
         raw = await port.attached()
         (stream,) = port.service.streams
@@ -226,10 +228,10 @@ async def test_what_was_answered_leaves_before_the_end() -> None:
         assert frame is not None
         assert [response.id for response in frame.responses] == [7]
         assert (await raw.end()).reason == "starting"
-        assert port.service.left == 1
+        assert port.service.leave_count == 1
 
 
-async def test_goodbye() -> None:
+async def test_a_detach_ends_the_stream_without_an_error() -> None:
     async with listening() as port:
         raw = await port.attached()
         raw.send(framed(pb.ClientFrame(detach=True).SerializeToString()))
@@ -246,12 +248,12 @@ async def test_frames_sent_before_the_answer_to_attach_are_kept_in_order() -> No
         await asyncio.sleep(0)
         port.service.gate.set()
         await raw.next()
-        seen: list[int] = []
-        while len(seen) < 3:
+        responses: list[int] = []
+        while len(responses) < 3:
             frame = await raw.next()
             assert frame is not None
-            seen += [response.id for response in frame.responses]
-        assert seen == [1, 2, 3]
+            responses += [response.id for response in frame.responses]
+        assert responses == [1, 2, 3]
 
 
 async def test_a_client_that_leaves_while_it_attaches_leaves_no_stream_behind() -> None:
@@ -261,10 +263,10 @@ async def test_a_client_that_leaves_while_it_attaches_leaves_no_stream_behind() 
         await until(lambda: port.listener.counts()[1] == 1, "the connection")
         raw.writer.transport.abort()
         port.service.gate.set()
-        await until(lambda: port.service.left == 1, "the stream is let go")
+        await until(lambda: port.service.leave_count == 1, "the stream is let go")
 
 
-# --- holding back ---
+# --- backpressure ---
 
 
 @pytest.mark.full
@@ -275,12 +277,12 @@ async def test_while_the_service_is_busy_nothing_more_is_read() -> None:
         chunk = ask(9, data=bytes(1 << 20))
         for _ in range(64):
             raw.send(chunk)
-        await until(lambda: port.service.taken, "the first frame")
+        await until(lambda: port.service.received, "the first frame")
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(raw.writer.drain(), 0.3)  # the sockets' buffers are full
-        assert len(port.service.taken) == 1
+        assert len(port.service.received) == 1
         port.service.relieve()
-        await until(lambda: len(port.service.taken) == 64, "all frames")
+        await until(lambda: len(port.service.received) == 64, "all frames")
 
 
 async def answer_until_held_up(stream: Stream) -> int:
@@ -295,20 +297,20 @@ async def answer_until_held_up(stream: Stream) -> int:
     raise AssertionError("everything was sent")
 
 
-async def test_a_client_that_does_not_read_is_not_written_to_without_end() -> None:
+async def test_writes_pause_while_a_client_does_not_read_and_resume_without_loss() -> None:
     async with listening() as port:
         raw = await port.attached()
         raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
         answered = await answer_until_held_up(port.service.streams[0])
         raw.writer.transport.resume_reading()  # type: ignore[attr-defined]
-        seen = 0
-        while seen < answered:
+        responses = 0
+        while responses < answered:
             frame = await raw.next()
             assert frame is not None
-            seen += len(frame.responses)
+            responses += len(frame.responses)
 
 
-async def test_a_client_that_does_not_read_its_end_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_does_not_read_its_end_frame_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.port.client_port.LINGER_S", 0.1)
     async with listening() as port:
         raw = await port.attached()
@@ -359,7 +361,7 @@ async def test_a_length_beyond_the_limit_ends_a_stream_before_anything_is_alloca
 
 
 @pytest.mark.full
-async def test_the_largest_frame_is_taken() -> None:
+async def test_a_frame_of_the_maximum_size_is_accepted() -> None:
     async with listening() as port:
         raw = await port.attached()
         filler = bytes((8 << 20) - len(ask(1, data=bytes(7 << 20))) + (7 << 20) + 4)
@@ -382,7 +384,7 @@ async def test_a_grpc_client_is_refused() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 5, 30, 10_000])
-async def test_what_only_begins_like_grpc_is_cut_off_in_time(size: int) -> None:
+async def test_garbage_after_an_http2_preface_is_disconnected_in_time(size: int) -> None:
     babble = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + (b"\0\xff\xff\4" + bytes(65540)) * 4
     async with listening(PortLimits(opening_s=0.2)) as port:
         raw = await port.raw()
@@ -400,14 +402,14 @@ async def test_tls_to_a_port_in_plain_text_is_closed_at_once() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", MAGIC[:3], MAGIC, MAGIC + ATTACH[:-1], MAGIC + b"\0\0"])
-async def test_a_half_open_connection_is_given_up(sent: bytes) -> None:
+async def test_a_connection_that_does_not_finish_attaching_times_out(sent: bytes) -> None:
     async with listening(PortLimits(opening_s=0.1)) as port:
         end = await (await port.raw(sent)).end()
         assert (end.code, end.reason) == (14, "failed")
         await until(lambda: port.listener.counts() == (0, 0, 0), "everything is given back")
 
 
-async def test_an_attached_stream_is_not_given_up() -> None:
+async def test_the_opening_timeout_does_not_apply_to_an_attached_stream() -> None:
     async with listening(PortLimits(opening_s=1.0)) as port:
         raw = await port.attached()
         await let_pass_async(1.2, "longer than an opening may take")
@@ -415,7 +417,7 @@ async def test_an_attached_stream_is_not_given_up() -> None:
         assert (await raw.next()) is not None
 
 
-async def test_too_many_openings_push_the_oldest_out() -> None:
+async def test_too_many_unattached_connections_evict_the_oldest() -> None:
     async with listening(PortLimits(openings=3)) as port:
         idle = [await port.raw(MAGIC) for _ in range(3)]
         await until(lambda: port.listener.counts()[0] == 3, "three openings")
@@ -426,7 +428,7 @@ async def test_too_many_openings_push_the_oldest_out() -> None:
             assert (await other.next()) is not None
 
 
-async def test_a_port_without_descriptors_goes_on_when_there_are_some(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_port_out_of_descriptors_backs_off_and_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     refused = []
 
     def accept(listening: socket.socket) -> None:
@@ -442,20 +444,20 @@ async def test_a_port_without_descriptors_goes_on_when_there_are_some(monkeypatc
         assert (await raw.next()) is not None
 
 
-async def test_first_frames_together_have_a_bound() -> None:
+async def test_the_total_size_of_incomplete_first_frames_is_bounded() -> None:
     async with listening(PortLimits(opening_bytes=1 << 20)) as port:
         length = (4 << 20).to_bytes(4, "big")
-        patient = [await port.raw(MAGIC + length + bytes(400_000)) for _ in range(2)]
+        pending = [await port.raw(MAGIC + length + bytes(400_000)) for _ in range(2)]
         await until(lambda: port.listener.counts()[2] > 800_000, "their bytes")
         end = await (await port.raw(MAGIC + length + bytes(400_000))).end()
         assert end.code == 8
         await port.attached()
-        for raw in patient:
+        for raw in pending:
             raw.writer.transport.abort()
         await until(lambda: port.listener.counts()[2] == 0, "their bytes are given back")
 
 
-async def test_a_port_that_is_taken() -> None:
+async def test_listening_on_a_port_in_use_fails() -> None:
     async with listening() as port:
         other = FramedListener(LoneNode(FakeService), pytest.fail)
         with pytest.raises(OSError, match="in use"):
@@ -463,7 +465,7 @@ async def test_a_port_that_is_taken() -> None:
         await other.close(0.0)
 
 
-async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
+async def test_the_listener_binds_all_addresses_of_a_host_name() -> None:
     listener = FramedListener(LoneNode(FakeService), pytest.fail)
     host, port = await listener.start("localhost", 0)
     assert (host, port > 0) == ("localhost", True)
@@ -472,7 +474,7 @@ async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
     await listener.close(0.0)
 
 
-async def test_close_ends_everything_without_using_up_its_grace_period() -> None:
+async def test_close_ends_all_connections_without_waiting_for_its_grace_period() -> None:
     async with listening() as port:
         attached = await port.attached()
         await port.raw(MAGIC)
@@ -509,7 +511,7 @@ def contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return server, client
 
 
-async def test_a_stream_behind_tls(certificates: Path) -> None:
+async def test_a_stream_works_over_tls(certificates: Path) -> None:
     server, client = contexts(certificates)
     async with listening(tls=server) as port:
         raw = await port.raw(MAGIC + ATTACH + ask(1), tls=client)
@@ -521,15 +523,15 @@ async def test_a_stream_behind_tls(certificates: Path) -> None:
         assert (await raw.end()).code == 0
 
 
-async def test_tls_openings_are_bounded_in_time_and_number(certificates: Path) -> None:
+async def test_tls_handshakes_are_bounded_in_time_and_number(certificates: Path) -> None:
     server, client = contexts(certificates)
     async with listening(PortLimits(opening_s=1.5, openings=3), tls=server) as port:
         silent = [await port.raw() for _ in range(3)]
         await until(lambda: port.listener.counts()[0] == 3, "three openings")
         raw = await port.raw(MAGIC + ATTACH, tls=client)
         assert (await raw.next()) is not None
-        for one in silent:
-            assert await one.all() == b""
+        for connection in silent:
+            assert await connection.all() == b""
         plain = await port.raw(MAGIC + ATTACH)
         answer = await plain.all()
         assert not answer.startswith(MAGIC)
@@ -547,7 +549,7 @@ async def test_a_connection_whose_attach_fails_is_closed_and_the_error_reported(
         await until(lambda: port.listener.counts() == (0, 0, 0))
 
 
-async def test_closing_the_port_ends_an_attach_that_still_waits() -> None:
+async def test_closing_the_port_cancels_a_pending_attach() -> None:
     before = asyncio.all_tasks()
     async with listening() as port:
         port.service.gate = gate = asyncio.Event()

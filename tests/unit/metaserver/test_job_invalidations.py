@@ -1,4 +1,6 @@
-"""Many mounts in one directory: what a change costs (decision 0092), and who may see it when (invariant L12)."""
+"""Many mounts in one directory: the invalidations per change (decision 0092), and when a change becomes visible (invariant
+L12).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ SIZES = [16, pytest.param(128, marks=pytest.mark.full)]
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These mounts renew no leases, and a busy machine must not change the counts."""
+    """Lengthen the timeouts, because these mounts renew no leases, and a busy machine must not change the counts."""
     monkeypatch.setattr(session_streams, "LEASE_S", 1000)
     monkeypatch.setattr(acknowledgements, "SLOW_S", 1000)
     monkeypatch.setattr(cache_interest, "CONTENDED_S", 1000)
@@ -113,7 +115,7 @@ async def test_a_log_file_costs_the_readers_of_its_directory_one_invalidation(si
     assert await take_invalidations([reader]) == 1
 
 
-async def test_a_mount_with_too_many_watches_loses_the_oldest_and_delays_no_stranger(tmp_path: Path) -> None:
+async def test_a_mount_with_too_many_watches_loses_the_oldest_and_delays_no_other_mount(tmp_path: Path) -> None:
     async with serving(tmp_path, watches_per_stream=8) as harness:
         author, walker = [await harness.stranger(Mount).attach(acknowledges=True) for _ in range(2)]
         unseen, *walked = [await author.mkdir(b"%d" % number) for number in range(20)]
@@ -149,7 +151,7 @@ REVEALING: dict[str, Callable[[Mount], Awaitable[pb.Response]]] = {
 
 @pytest.mark.parametrize("call", REVEALING)
 @pytest.mark.parametrize(("seeing_node", "missing_node"), [(0, 0), (0, 1), (1, 0), (1, 1), (1, 2)])
-async def test_no_mount_sees_a_marker_that_another_still_misses(
+async def test_no_mount_sees_a_new_file_while_another_still_caches_its_absence(
     site: Site, call: str, seeing_node: int, missing_node: int
 ) -> None:
     by_number = [site.leader, *site.followers]
@@ -157,11 +159,11 @@ async def test_no_mount_sees_a_marker_that_another_still_misses(
     for mount in (seeing, missing):
         assert (await mount.lookup(b"marker")).errno == errno.ENOENT
     missing.frozen = True
-    making = asyncio.ensure_future(author.create(b"marker"))
+    creating = asyncio.ensure_future(author.create(b"marker"))
     for mount in (seeing, missing):
         await mount.until(lambda mount=mount: mount.told("inval_entry"))
     await assert_waits(missing, seeing, REVEALING[call](seeing))
-    await making
+    await creating
 
 
 @pytest.mark.parametrize("node", [0, 1])
@@ -177,7 +179,7 @@ async def test_a_change_waits_for_a_mount_that_has_not_acknowledged_the_end_of_i
     assert last not in [note.ino for note in reader.told("inval_inode")]
 
 
-async def test_no_delay_reveals_a_change_in_another_volume(site: Site) -> None:
+async def test_response_times_do_not_reveal_a_change_in_another_volume(site: Site) -> None:
     await site.leader.harness.make_volume("elsewhere")
     author, reader, spy = (
         await site.mount(site.leader),
@@ -186,9 +188,9 @@ async def test_no_delay_reveals_a_change_in_another_volume(site: Site) -> None:
     )
     await reader.lookup(b"secret")
     reader.frozen = True
-    making = asyncio.ensure_future(author.create(b"secret"))
+    creating = asyncio.ensure_future(author.create(b"secret"))
     await reader.until(lambda: reader.told("inval_entry"))
     for call in (spy.lookup, spy.unlink):
         assert (await call(b"secret", author.root)).errno == errno.ENOENT
     reader.thaw()
-    await making
+    await creating

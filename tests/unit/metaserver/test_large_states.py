@@ -29,7 +29,7 @@ __all__ = ["layered", "other"]  # fixtures
 
 
 async def fill(node: Node, state_format: int = formats.NEWEST) -> None:
-    """4 MiB on the disk, which is more than a copy can write without its reader."""
+    """Checkpoint 4 MiB, which is enough to make LMDB's copy block until its output is read."""
     node.write([(keys.FORMAT, codec.encode_counter(state_format)), (b"Ilarge", bytes(4 << 20)), (b"Igone", b"1")])
     node.apply(100)
     await node.checkpointer.checkpoint_now()
@@ -46,17 +46,17 @@ async def rewrite(node: Node, times: int) -> None:
         await node.checkpointer.checkpoint_now()
 
 
-async def test_a_copy_is_the_state_of_its_index(layered: Node, other: Node) -> None:
+async def test_an_lmdb_copy_is_unaffected_by_later_checkpoints(layered: Node, other: Node) -> None:
     await fill(other)
     other.apply(30)
     other.write([(b"Igone", None), (b"Iempty", b"")])
     capture = await other.applier.capture()
     chunks = capture.chunks()
-    begun = [next(chunks), next(chunks)]
-    assert begun[0] == state_copy.SEPARATOR
+    first_chunks = [next(chunks), next(chunks)]
+    assert first_chunks[0] == state_copy.SEPARATOR
     other.apply(30)
     await rewrite(other, 2)  # while the copy waits for its reader
-    await layered.applier.install(capture.index, capture.digest, iter([*begun, *chunks]))
+    await layered.applier.install(capture.index, capture.digest, iter([*first_chunks, *chunks]))
     assert pairs_of(layered.store) == other.history[capture.index]
     assert (layered.store.index_durable, layered.store.digest) == (capture.index, capture.digest)
 
@@ -74,7 +74,7 @@ async def test_a_store_may_be_closed_while_it_is_copied(layered: Node) -> None:
 @pytest.mark.parametrize(
     "name", ["no file", "no LMDB file", "a page is missing", "no changes", "a newer format", "an older format"]
 )
-async def test_an_invalid_copy_is_refused(layered: Node, other: Node, tmp_path: Path, name: str) -> None:
+async def test_an_invalid_lmdb_copy_is_refused(layered: Node, other: Node, tmp_path: Path, name: str) -> None:
     unknown = {"a newer format": formats.NEWEST + 1, "an older format": formats.OLDEST - 1}
     await fill(other, unknown.get(name, formats.NEWEST))
     first, *file, second, changes = (await other.applier.capture()).chunks()
@@ -88,7 +88,7 @@ async def test_an_invalid_copy_is_refused(layered: Node, other: Node, tmp_path: 
 
 
 def empty_file(page_bytes: int) -> Iterator[bytes]:
-    """What LMDB creates on a machine with such pages."""
+    """Yield the pages of the empty file that LMDB creates on a machine with this page size."""
     tree = struct.Struct("<IHH4Qq")
     for number in range(2):
         meta = struct.pack("<QHHIIIQQ", number, 0, 8, 0, 0xBEEFC0DE, 1, 0, 1 << 20)
@@ -96,7 +96,7 @@ def empty_file(page_bytes: int) -> Iterator[bytes]:
         yield meta.ljust(page_bytes, b"\0")
 
 
-async def test_a_copy_from_a_machine_with_other_pages_is_used_and_passed_on(layered: Node, other: Node) -> None:
+async def test_an_lmdb_copy_with_another_page_size_can_be_installed_and_sent_on(layered: Node, other: Node) -> None:
     await other.applier.install(0, NO_DIGEST, state_copy.encode(empty_file(32768), []))
     await fill(other)
     assert other.store.stat().file_bytes % 32768 == 0
@@ -105,7 +105,7 @@ async def test_a_copy_from_a_machine_with_other_pages_is_used_and_passed_on(laye
     assert pairs_of(layered.store) == other.model
 
 
-async def test_no_copy_begins_that_would_fill_the_disk(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_state_copy_that_would_fill_the_disk_is_refused(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(layered)
     set_free(monkeypatch, 4 << 20)
     with pytest.raises(OSError, match="a copy of the state needs") as refused:
@@ -113,7 +113,9 @@ async def test_no_copy_begins_that_would_fill_the_disk(layered: Node, monkeypatc
     assert refused.value.errno == errno.ENOSPC
 
 
-async def test_of_two_copies_that_do_not_both_fit_the_later_one_ends(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_later_of_two_state_copies_fails_if_they_do_not_both_fit(
+    layered: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await fill(layered)
     first, second = [(await layered.applier.capture()).chunks() for _ in range(2)]
     free = layered.store.stat().used_bytes + (13 << 18)  # the margin, and a little more than two pieces
@@ -126,7 +128,7 @@ async def test_of_two_copies_that_do_not_both_fit_the_later_one_ends(layered: No
     assert state_copy.SEPARATOR in list(first)
 
 
-async def test_a_process_that_reads_ends_before_the_file_fills_the_disk(layered: Node, tmp_path: Path) -> None:
+async def test_a_state_reader_process_exits_before_the_state_fills_the_disk(layered: Node, tmp_path: Path) -> None:
     await fill(layered)
     code = """if True:
         import pathlib, sys, types
@@ -141,7 +143,9 @@ async def test_a_process_that_reads_ends_before_the_file_fills_the_disk(layered:
         assert "disk fills up" in await child.complaint()
 
 
-async def test_a_copy_that_hangs_ends_before_the_file_fills_the_disk(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_copy_is_aborted_before_the_state_fills_the_disk(
+    layered: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await fill(layered)
     set_free(monkeypatch, 8 << 20)
     chunks = (await layered.applier.capture()).chunks()
@@ -151,7 +155,7 @@ async def test_a_copy_that_hangs_ends_before_the_file_fills_the_disk(layered: No
         list(chunks)
 
 
-async def test_a_reader_that_was_killed_keeps_no_pages(layered: Node, tmp_path: Path) -> None:
+async def test_a_killed_reader_pins_no_lmdb_pages(layered: Node, tmp_path: Path) -> None:
     await fill(layered)
     code = "import lmdb, os, sys; txn = lmdb.open(sys.argv[1], readonly=True, lib_version=0).begin(); os._exit(0)"
     await asyncio.to_thread(subprocess.run, [sys.executable, "-c", code, str(tmp_path / "state")], check=True)
@@ -159,7 +163,7 @@ async def test_a_reader_that_was_killed_keeps_no_pages(layered: Node, tmp_path: 
     assert layered.store.stat().file_bytes < 24 << 20
 
 
-def test_the_map_grows_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lmdb_map_grows_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lmdb_store, "MAP_BYTES", 1 << 20)
     for run in range(2):
         store = LayeredStore.open(tmp_path, map_bytes=1 << 20)
@@ -170,7 +174,7 @@ def test_the_map_grows_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyP
         store.close()
 
 
-async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_range_digests_cover_every_key_once(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(marks, "RANGE_KEYS", 70)
     await fill(layered)
     layered.apply(50)
@@ -187,7 +191,8 @@ async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.Mo
 @pytest.mark.full
 async def test_the_log_restores_a_checkpoint_that_the_disk_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, names = tmp_path / "state" / "data.mdb", [b"%0250d" % number for number in range(100)]
-    monkeypatch.setattr("keelfs.metaserver.store.checkpointer.Alarm", Mock())  # only the stop writes one
+    # No timed checkpoints, so the next is written when the server stops.
+    monkeypatch.setattr("keelfs.metaserver.store.checkpointer.Alarm", Mock())
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         await stub.Checkpoint(admin_pb2.CheckpointRequest())

@@ -1,4 +1,4 @@
-"""What the Admin service says about directories that mounts hold exclusively."""
+"""What the Admin service reports about exclusive leases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 class Holder(Peer):
-    """A mount that reports at once when it is asked whether everything is sent, and returns directories when told to."""
+    """A mount that answers a REPORT recall at once, and returns directories only when the test sends them."""
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
         super().frame(frame)
@@ -52,9 +52,9 @@ async def test_inode_info_names_the_holder_and_recalls_nothing(tmp_path: Path) -
         await holder.create(b"free")
         await holder.create(b"f", parent=await mkdir(holder, b"d"))
         leased, free = ("host:/mnt", b"/d"), ("", b"")
-        for path, found in ((b"d", leased), (b"d/f", leased), (b"free", free), (b"", free)):
+        for path, expected in ((b"d", leased), (b"d/f", leased), (b"free", free), (b"", free)):
             info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=path))
-            assert (info.leased_to, info.leased_directory) == found, path
+            assert (info.leased_to, info.leased_directory) == expected, path
         assert not holder.wanted()
 
 
@@ -74,7 +74,7 @@ async def test_status_counts_leases_and_names_the_slowest_holder(tmp_path: Path)
 
 
 class Session:
-    """Of a mount that is away."""
+    """The session of a disconnected mount."""
 
     stream = None
 
@@ -82,7 +82,7 @@ class Session:
         self.client = client
 
 
-async def test_the_slowest_recall_is_kept() -> None:
+async def test_the_lease_table_records_the_slowest_recall() -> None:
     now_s = 0.0
     sessions: Any = {1: Session("fast"), 2: Session("slow")}
     leases = LeaseTable(None, sessions, lambda: now_s)  # type: ignore[arg-type]

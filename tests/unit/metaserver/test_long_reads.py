@@ -40,7 +40,7 @@ async def test_a_dump_has_a_snapshot_while_it_runs_if_one_can_be_created(tmp_pat
         assert bool(catalog.head(server.store, volume, catalog.ANYWHERE).version) != is_full
 
 
-async def test_a_search_for_used_objects_ends_when_it_makes_no_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slices_in_use_fails_when_it_makes_no_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dumps, "STALL_S", 0.0)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="made no progress"):
@@ -48,7 +48,9 @@ async def test_a_search_for_used_objects_ends_when_it_makes_no_progress(tmp_path
 
 
 @pytest.mark.parametrize("is_moved", [True, False])
-def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypatch: pytest.MonkeyPatch, is_moved: bool) -> None:
+def test_slices_in_use_switches_to_newer_states_and_misses_no_slice(
+    tmp_path, monkeypatch: pytest.MonkeyPatch, is_moved: bool
+) -> None:
     """While the search is at the second file, the fourth is emptied. Its slice goes to the first, or to the delete queue."""
     for module, name in ((slices_in_use, "_RENEW_KEYS"), (slices_in_use, "PIECE_ITEMS"), (paging, "_PAGE")):
         monkeypatch.setattr(module, name, 1)
@@ -61,16 +63,16 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
     store.write(before := dict(world.txn.data), world.index, store.digest)
     store.renew()
     store.spool = spool.Spool(tmp_path, slices_in_use.OWNERS)
-    pieces = slices_in_use.pieces(store, store.index, owners=slices_in_use.moving_on(store, store.spool.path))
-    begun = next(pieces)
+    pieces = slices_in_use.pieces(store, store.index, owners=slices_in_use.scan_with_renewals(store, store.spool.path))
+    first_piece = next(pieces)
     if is_moved:
         world.do(e.CopyRange(files[3], 0, files[0], 0, 9))
     world.do(e.SetAttr(files[3], e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, e.ROOT))
     changes = dict.fromkeys(before.keys() - world.txn.data.keys()) | dict(world.txn.data.items() - before.items())
     store.write(changes, world.index, store.digest)
-    found = needed([begun, *pieces])
+    in_use = needed([first_piece, *pieces])
     assert store.index == world.index
-    assert [found.kind(first + at) for at in range(3)] == [
+    assert [in_use.kind(first + at) for at in range(3)] == [
         ObjectKind.LIVE,
         ObjectKind.LIVE,
         ObjectKind.LIVE if is_moved else ObjectKind.QUEUED,
@@ -78,31 +80,33 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
     store.close()
 
 
-def test_a_spool_may_end_in_the_middle_of_a_record_but_no_damage_goes_unnoticed(tmp_path) -> None:
-    """gc would delete the objects of a pair that is dropped."""
-    one, pairs = spool.Spool(tmp_path, (b"",)), {b"a": b"1", b"b": b"2"}
+def test_a_spool_tolerates_truncation_but_detects_corruption(tmp_path) -> None:
+    """If a pair were dropped silently, gc would delete its objects."""
+    writer, pairs = spool.Spool(tmp_path, (b"",)), {b"a": b"1", b"b": b"2"}
     for key in pairs:
-        one.add([key], pairs)
-    whole = one.path.read_bytes()
+        writer.add([key], pairs)
+    whole = writer.path.read_bytes()
     for at in range(len(whole)):
-        one.path.write_bytes(whole[:at])
-        assert list(spool.read(one.path)) == [(b"a", b"1")] * (at >= len(whole) // 2)
-        one.path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
+        writer.path.write_bytes(whole[:at])
+        assert list(spool.read(writer.path)) == [(b"a", b"1")] * (at >= len(whole) // 2)
+        writer.path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
         with pytest.raises(OSError, match="damaged"):
-            list(spool.read(one.path))
+            list(spool.read(writer.path))
 
 
 def test_spools_share_no_file_and_only_a_server_removes_them_at_its_start(tmp_path) -> None:
     LmdbStore.open(tmp_path).close()
     for _ in range(2):
         spool.Spool(tmp_path, ())
-    for readonly, left in ((True, 2), (False, 0)):
+    for readonly, remaining in ((True, 2), (False, 0)):
         LmdbStore.open(tmp_path, readonly=readonly).close()
-        assert len(list(tmp_path.glob("spool*"))) == left
+        assert len(list(tmp_path.glob("spool*"))) == remaining
 
 
 @pytest.mark.full
-async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slices_in_use_fails_if_it_cannot_spool_and_the_node_keeps_running(
+    tmp_path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def is_full(path, cost_bytes):
         raise OSError(errno.ENOSPC, "full")
 
@@ -116,12 +120,12 @@ async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, m
         assert not any(tmp_path.glob("state/spool*"))
 
 
-async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
-    shown = threading.Event()
+async def test_save_image_reports_its_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported = threading.Event()
 
     def chunks(capture):
         yield bytes(1 << 20)
-        shown.wait(60)
+        reported.wait(60)
 
     monkeypatch.setattr(applier.StateCapture, "chunks", chunks)
     monkeypatch.setattr(cluster_admin, "PROGRESS_S", 0.01)
@@ -130,12 +134,12 @@ async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypa
         async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()):
             saved, sent = saved + piece.saved, sent + len(piece.data)
             if saved >= 1 << 20:
-                shown.set()
+                reported.set()
         assert 1 << 20 <= saved <= sent == piece.size
 
 
 async def test_a_cancelled_save_leaves_no_image_open(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread opened the image, and nobody took it from there."""
+    """Regression: a thread opened the image after its caller was cancelled, and nothing closed it."""
     loop, files, saved = asyncio.get_running_loop(), [], node_state.SavedImage
 
     def cancelling(file, index):

@@ -1,4 +1,4 @@
-"""What the leader does about deep trees and files with names in many directories."""
+"""How the leader bounds the work for deep trees, and for files with hard links in many directories."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ class Scene(Bench):
 
 @pytest.fixture
 async def scene():
-    made = Scene()
-    await made.make_volume()
-    made.session = await made.open_session()
-    return made
+    bench = Scene()
+    await bench.make_volume()
+    bench.session = await bench.open_session()
+    return bench
 
 
 def item(op):
@@ -61,8 +61,8 @@ def creates(parent, count):
     return [ops.Create(parent, b"f%d" % number, 0o644, 0, True, ROOT) for number in range(count)]
 
 
-def largest_entry(scene, made):
-    return max(Counter([reads.getattr(scene.store, ino).version for ino in made]).values())
+def largest_entry(scene, inodes):
+    return max(Counter([reads.getattr(scene.store, ino).version for ino in inodes]).values())
 
 
 @pytest.mark.full
@@ -71,14 +71,14 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     bottom = await scene.chain(root, 400)
     [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
     assert largest_entry(scene, await scene.do(*creates(root, 300))) == 300
-    made = await scene.do(ops.Rename(root, b"high", bottom, b"high", 0, ROOT), *creates(high, 300))
-    assert largest_entry(scene, made) < 60, "the state did not show yet how deep they are"
+    inodes = await scene.do(ops.Rename(root, b"high", bottom, b"high", 0, ROOT), *creates(high, 300))
+    assert largest_entry(scene, inodes) < 60, "the state did not show yet how deep they are"
     deep, shallow = [scene.writes.work_of(item(*creates(parent, 1)), 0) for parent in (high, root)]
     assert (deep > 100, shallow) == (True, 0)
 
 
 @pytest.mark.full
-async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
+async def test_a_lone_change_is_included_in_the_work_estimate_once_others_follow(scene):
     root = scene.volume.root
     bottom = await scene.chain(root, 400)
     [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
@@ -93,39 +93,39 @@ async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
 
 
 @pytest.mark.full
-async def test_the_steps_of_a_run_count_with_their_directories(scene):
+async def test_the_work_estimate_of_a_run_includes_the_depth_of_its_directories(scene):
     bottom = await scene.chain(scene.volume.root, 400)
     shallow, deep = [
-        Work(scene.store).add(item(ops.Run(tuple(creates(one, 2)), (0, 0)))) for one in (scene.volume.root, bottom)
+        Work(scene.store).add(item(ops.Run(tuple(creates(parent, 2)), (0, 0)))) for parent in (scene.volume.root, bottom)
     ]
     assert (shallow, deep > 200) == (0, True)
 
 
-async def test_a_chain_of_directories_that_are_not_applied_yet_is_work(scene):
+async def test_the_work_estimate_includes_the_depth_of_unapplied_directories(scene):
     work = Work(scene.store)
     for ino in range(1000, 1300):
         work.add(item(ops.MkDir(ino, b"d", 0o755, 0, ROOT, ino + 1)))
     assert work.units > WORK_MAX
 
 
-async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_step(scene):
+async def test_the_work_estimate_of_a_deep_run_includes_its_accounts_and_each_step(scene):
     """Unlike a single change, a run shares no accounts with the rest of its entry."""
 
-    def further(op):
+    def marginal_work(op):
         work = Work(scene.store)
         work.add(item(op))
         return work.add(item(op))
 
     bottom = await scene.chain(scene.volume.root, 100)
     unlink, file = ops.Unlink(bottom, b"f", ROOT), ops.CreateFile(bottom, b"f", 0o644, 0, ROOT, 0, 0, 0, 0)
-    assert min(further(ops.Run((unlink,), (0,))), further(file)) > 5 * further(unlink)
-    assert further(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * further(unlink)
-    assert further(ops.Run((file,) * 200, (0,) * 200)) < 2 * further(file)
+    assert min(marginal_work(ops.Run((unlink,), (0,))), marginal_work(file)) > 5 * marginal_work(unlink)
+    assert marginal_work(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * marginal_work(unlink)
+    assert marginal_work(ops.Run((file,) * 200, (0,) * 200)) < 2 * marginal_work(file)
 
 
 @pytest.mark.full
-async def test_a_step_that_removes_a_name_counts_the_directory_of_the_last_one(scene):
-    """A file with a backlog charges that directory when it is the only one left."""
+async def test_the_work_estimate_of_an_unlink_step_includes_the_remaining_link(scene):
+    """A file with a backlog is charged to the directory of its last link as soon as the other links are gone."""
     file, [place] = await scene.spread(1)
     await scene.do(ops.Link(file, await scene.chain(scene.volume.root, 400), b"f", ROOT))
     scene.store.put(keys.backlog(file), codec.encode_backlog(place, again=False))
@@ -138,13 +138,13 @@ async def test_a_step_that_removes_a_name_counts_the_directory_of_the_last_one(s
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
-        return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", one, ()) for one in sources]))
+        return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", entry, ()) for entry in sources]))
 
     assert len(entries(scene.volume.root)) == 1
     assert max(map(len, entries(await scene.chain(scene.volume.root, 400)))) < 10
 
 
-async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(scene):
+async def test_the_work_estimate_of_a_write_includes_unapplied_hard_links(scene):
     file, places = await scene.spread(1)
     earlier = Work(scene.store)
     for number in range(1000):
@@ -152,7 +152,7 @@ async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(sce
     assert Work(scene.store, [earlier]).add(item(ops.Fallocate(file, 0, 0, 1))) > WORK_MAX
 
 
-async def test_a_file_in_thousands_of_directories(scene, monkeypatch):
+async def test_a_file_in_thousands_of_directories_is_handled_in_bounded_steps(scene, monkeypatch):
     file, places = await scene.spread(ancestors.REACH + 100)
     store, volume = scene.store, scene.volume
     await scene.do(ops.Fallocate(file, 0, 0, 1))

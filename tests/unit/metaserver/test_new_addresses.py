@@ -39,55 +39,57 @@ from keelfs.raft.offline.founding import join_cluster
 from tests.kit.servers.mirrored import copied, equal, mirror_stub
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.raft_nodes import Node, digests, grown, take_in
+from tests.unit.metaserver.raft_nodes import Node, add_voter, digests, grown
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
-def put_at(node, addresses=None):
+def set_addresses(node, addresses=None):
     node.listen, node.admin, node.peer = addresses or (f"127.0.0.1:{port}" for port in free_ports(3, 1))
     node.harness.listen, node.harness.admin = node.listen, node.admin
 
 
 def is_recorded(nodes):
-    return all([*node.server.resources.members()] == [one.member for one in nodes] for node in nodes)
+    return all([*node.server.resources.members()] == [other.member for other in nodes] for node in nodes)
 
 
 def files_of_admin(root):
     return ClientTlsFiles(*(root / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
 
 
-async def test_only_the_members_own_disk_can_give_it_an_address_and_only_a_usable_one():
-    before, there = membership.initial(Member("n1", "disk", "a:1", "a:2", "a:3")), Addresses("b:1", "[::1]:2", "b:3")
-    assert membership.move(before, {("n1", "disk"): there}).members == (Member("n1", "disk", *there),)
-    assert membership.move(before, {("n1", "other disk"): there, ("n2", "disk"): there}) == before
+async def test_an_address_change_needs_the_members_own_disk_and_a_usable_address():
+    before, new = membership.initial(Member("n1", "disk", "a:1", "a:2", "a:3")), Addresses("b:1", "[::1]:2", "b:3")
+    assert membership.move(before, {("n1", "disk"): new}).members == (Member("n1", "disk", *new),)
+    assert membership.move(before, {("n1", "other disk"): new, ("n2", "disk"): new}) == before
     for useless in ("", "0.0.0.0:1", "[::]:1", "b:0", "b", "b,c:1", "b" * 300 + ":1"):
-        assert membership.move(before, {("n1", "disk"): there._replace(client=useless)}) == before
+        assert membership.move(before, {("n1", "disk"): new._replace(client=useless)}) == before
 
 
-async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_status_names(tmp_path):
+async def test_one_moved_node_rejoins_by_itself_but_moving_all_needs_reconnect(tmp_path):
     def connect(address):
         return contextlib.closing(AdminClient(address, 10.0, tls=files_of_admin(tmp_path)))
 
     async with grown(tmp_path) as nodes:
         await nodes[2].stop()
-        put_at(nodes[2])
+        set_addresses(nodes[2])
         await nodes[2].start()
         await until(lambda: is_recorded(nodes), "the leader records the address")
 
         cluster_id = nodes[0].server.cluster_id
-        for node in sorted(nodes, key=lambda one: one.leads):
+        for node in sorted(nodes, key=lambda node: node.leads):
             await node.stop()
-        formerly = (nodes[1].listen, nodes[1].admin, nodes[1].peer)
+        old_addresses = (nodes[1].listen, nodes[1].admin, nodes[1].peer)
         for node in nodes:
-            put_at(node)
-        put_at(nodes[0], (*formerly[:2], nodes[0].peer))  # n1 answers where n2 is expected
+            set_addresses(node)
+        set_addresses(nodes[0], (*old_addresses[:2], nodes[0].peer))  # n1 answers where n2 is expected
         for node in nodes:
             await node.start()
         addresses = [node.admin for node in nodes]
         problems = judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
-        assert [one.kind for one in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
-        assert {one.advice for one in problems} == {f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"}
+        assert [problem.kind for problem in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
+        assert {problem.advice for problem in problems} == {
+            f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"
+        }
 
         with pytest.raises(ClientError, match=r"has no leader; n2: node n1 has this address now; n3: .* address of each"):
             await asyncio.to_thread(reconnecting.reconnect, addresses[:1], connect, 0.0)
@@ -99,7 +101,7 @@ async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_s
 
 
 @pytest.mark.full
-async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_path):
+async def test_a_mount_and_a_mirror_survive_the_replacement_of_all_their_nodes(tmp_path):
     async with grown(tmp_path, ("n1", "n2")) as (old, new), contextlib.AsyncExitStack() as stack:
         copied(old.harness, tmp_path / "mirror")
         copy = await stack.enter_async_context(serving(tmp_path / "mirror", volume=False, tls=new.tls))
@@ -115,7 +117,7 @@ async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_p
         await until(lambda: note.read().nodes == (new.listen,), "the running mount notes the remaining node")
         assert running.session_id == session
 
-        with pytest.raises(ClientError, match="name the present ones"):
+        with pytest.raises(ClientError, match="their current addresses"):
             await MetaClient.connect(url, "without a note", access=ConnectionSecurity(tls))
         await (await MetaClient.connect(url, "again", access=ConnectionSecurity(tls, note=NodeNote(note.path, url)))).close()
         note.remove_if_needless()
@@ -126,7 +128,7 @@ async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_p
 
 
 @pytest.mark.full
-async def test_a_gateway_and_a_python_program_outlive_all_nodes_of_their_url(tmp_path, monkeypatch):
+async def test_a_gateway_and_the_python_api_survive_the_replacement_of_all_nodes(tmp_path, monkeypatch):
     files = files_of_admin(tmp_path)
     options = {"tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key, "cache_size": 0}
     monkeypatch.setattr(gateway, "settings", lambda: Settings(tls_ca=str(files.ca)))
@@ -134,15 +136,15 @@ async def test_a_gateway_and_a_python_program_outlive_all_nodes_of_their_url(tmp
         old, new = nodes[0], Node(tmp_path, tmp_path / "certs", "n2")
         nodes.append(new)
         (tmp_path / "objects").mkdir()
-        made = await old.harness.make_volume("real", uid=os.geteuid(), store=f"file://{tmp_path}/objects")
+        info = await old.harness.make_volume("real", uid=os.geteuid(), store=f"file://{tmp_path}/objects")
         with contextlib.closing(AdminClient(old.admin, tls=files)) as admin:
-            await asyncio.to_thread(take_ownership_at, admin, made)
+            await asyncio.to_thread(take_ownership_at, admin, info)
         url = f"keel://{old.listen}/real"
         volume = await stack.enter_async_context(AsyncVolume(url, **options))
         watch = await stack.enter_async_context(await volume.watch())
         join_cluster(RealDisk(), str(new.data), old.server.cluster_id)
         await new.start()
-        await take_in(old, new)
+        await add_voter(old, new)
         client = await volume.run(AsyncMock(side_effect=lambda client: client))
         await until(lambda: len(client.meta.dialer.placement.nodes) == 2, "the session knows both nodes")
         async with old.harness.admin_stub() as stub:
@@ -162,7 +164,7 @@ async def test_a_gateway_and_a_python_program_outlive_all_nodes_of_their_url(tmp
         assert await tree.find((b"deeper",))
 
 
-async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_another_cluster(tmp_path):
+async def test_a_mount_uses_new_addresses_from_its_node_note_but_no_other_cluster(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         stranger = await stack.enter_async_context(serving(tmp_path / "stranger"))
         async with serving(tmp_path / "home") as before:
@@ -186,12 +188,12 @@ async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_anoth
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"nodes": "a"}', '{"url": "keel://b:1/v", "cluster": "c", "nodes": ["a"]}'])
-async def test_a_damaged_note_or_that_of_another_url_says_nothing(tmp_path, text):
+async def test_a_node_note_that_is_damaged_or_for_another_url_is_ignored(tmp_path, text):
     (tmp_path / "note").write_text(text)
     assert NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v")).read() == Whereabouts()
 
 
-async def test_a_mirror_is_told_the_new_addresses_of_its_source_and_takes_no_other_cluster_for_it(tmp_path):
+async def test_mirror_follow_accepts_the_sources_new_address_but_no_other_cluster(tmp_path):
     async with serving(tmp_path / "home") as before:
         copied(before, tmp_path / "mirror")
     async with (
@@ -235,7 +237,7 @@ async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
 
 
 @pytest.mark.parametrize("flaw", ["owner", "mode", "link", "pipe"])
-async def test_a_note_that_another_user_may_have_written_is_ignored(tmp_path, monkeypatch, flaw):
+async def test_a_node_note_that_another_user_may_have_written_is_ignored(tmp_path, monkeypatch, flaw):
     """After `sudo -E`, root's note is in the home directory of a plain user."""
     note = NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v"))
     note.keep(Whereabouts("cluster", ("b:1",), ("b:1",)))

@@ -1,4 +1,4 @@
-"""A wrong clock destroys nothing, and does not outlast its correction (docs/concepts/clocks.md)."""
+"""A wrong clock destroys nothing, and has no lasting effect once it is corrected (docs/concepts/clocks.md)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Node:
 
 @WRONG
 @pytest.mark.parametrize("from_the_start", [False, True])
-def test_the_steady_time_ignores_the_clock_and_files_follow_its_correction(wrong_ns: int, from_the_start: bool) -> None:
+def test_steady_time_ignores_a_wrong_clock_and_wall_time_follows_its_correction(wrong_ns: int, from_the_start: bool) -> None:
     node = Node(wrong_ns * from_the_start)
     node.wrong_ns, node.passed_ns = wrong_ns, 7 * DAY
     assert (node.time.steady_ns(), node.time.wall_ns()) == (START + 7 * DAY, START + 7 * DAY + wrong_ns)
@@ -39,7 +39,7 @@ def test_the_steady_time_ignores_the_clock_and_files_follow_its_correction(wrong
 
 
 @WRONG
-def test_the_clock_of_a_node_that_starts_empty_does_not_enter_the_steady_time(wrong_ns: int) -> None:
+def test_a_new_nodes_wrong_clock_does_not_affect_the_steady_time(wrong_ns: int) -> None:
     node = Node(wrong_ns, logged_ns=0)
     node.logged_ns = START
     assert node.time.steady_ns() == START
@@ -53,7 +53,7 @@ def test_times_keep_their_order_when_the_next_leader_is_slightly_behind() -> Non
 
 @WRONG
 @pytest.mark.parametrize("elected", [False, True])
-def test_credentials_are_judged_on_both_sides_of_a_jump_for_a_while(wrong_ns: int, elected: bool) -> None:
+def test_credentials_are_checked_against_both_times_shortly_after_a_clock_jump(wrong_ns: int, elected: bool) -> None:
     node = Node(wrong_ns * elected)
     node.wrong_ns = wrong_ns
     if elected:
@@ -69,14 +69,14 @@ def test_a_clock_that_was_behind_keeps_no_credential_alive_after_its_correction(
     assert node.time.earliest_s() == START / 1e9
 
 
-def test_a_mount_is_never_ahead_of_the_leader_keeps_its_order_and_follows_a_correction() -> None:
+def test_mount_time_trails_the_leader_and_goes_back_only_for_a_correction() -> None:
     passed_ns = 0
     mount = ServerTime(lambda: passed_ns)
     mount.observe(START + DAY)
     passed_ns = SECOND
     first_ns = mount.now_ns()
     assert START + DAY < first_ns < START + DAY + SECOND
-    mount.observe(START + DAY + 1)  # a frame that was on its way for long
+    mount.observe(START + DAY + 1)  # a frame that was delayed
     assert mount.now_ns() > first_ns
     mount.observe(START)
     assert mount.now_ns() == START
@@ -92,14 +92,14 @@ def test_a_mount_is_never_ahead_of_the_leader_keeps_its_order_and_follows_a_corr
     ],
 )
 def test_health_names_the_nodes_whose_clocks_differ_from_most(ahead_s: dict[str, float], named: list[str]) -> None:
-    assert [one.subject for one in clocks.wrong(ahead_s)] == named
+    assert [finding.subject for finding in clocks.wrong(ahead_s)] == named
 
 
-def test_health_warns_of_a_jump() -> None:
+def test_health_warns_of_a_clock_jump() -> None:
     (warning,) = clocks.jumps([StatusReply(name="n1"), StatusReply(name="n2", clock_jump_s=-90_000)])
     assert "n2 has jumped back by 25 hours" in warning.text
 
 
-def test_health_names_a_single_server_although_it_has_no_name() -> None:
-    told = clocks.wrong({"": 9e4}) + clocks.jumps([StatusReply(clock_jump_s=90_000)])
-    assert [one.text.startswith("the clock of the server ") for one in told] == [True, True]
+def test_clock_warnings_call_an_unnamed_node_the_server() -> None:
+    findings = clocks.wrong({"": 9e4}) + clocks.jumps([StatusReply(clock_jump_s=90_000)])
+    assert [finding.text.startswith("the clock of the server ") for finding in findings] == [True, True]

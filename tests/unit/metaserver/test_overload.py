@@ -1,4 +1,4 @@
-"""An overloaded server goes on renewing leases and hearing acknowledgements, so that mounts do not reconnect."""
+"""An overloaded server keeps renewing leases and processing acknowledgements, so that mounts do not reconnect."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def fill_write_queue(monkeypatch) -> asyncio.Event:
     return relieved
 
 
-async def test_renewals_and_acknowledgements_pass_a_full_write_queue(tmp_path, monkeypatch) -> None:
+async def test_renewals_and_acknowledgements_bypass_a_full_write_queue(tmp_path, monkeypatch) -> None:
     async with serving(tmp_path) as harness:
         author, reader = await harness.peer(), await harness.stranger(Renewing).attach(acknowledges=True)
         acknowledgements = harness.server.leader_state.tables.acknowledgements
@@ -82,7 +82,7 @@ async def test_a_client_looks_for_no_other_leader_while_it_gets_renewals(tmp_pat
 
 
 @pytest.mark.parametrize("allowance", [ALONE, UNLIMITED])
-async def test_the_frames_of_many_mounts_do_not_starve_the_attaches_of_more(allowance: Allowance) -> None:
+async def test_the_frames_of_many_mounts_do_not_starve_new_attaches(allowance: Allowance) -> None:
     share, loop = Share(float, allowance), asyncio.get_running_loop()
     attaches = asyncio.gather(*[share.turn() for _ in range(64)])
     for _ in range(16):

@@ -1,4 +1,6 @@
-"""An operation that fails on damage costs its volume the writes, and others nothing. Replicas and mirrors write the same."""
+"""An operation that hits damage makes its volume read-only, and affects no other volume. Replicas and mirrors stay
+identical.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,10 @@ ONE, TWO = 1, 2
 
 
 class Cluster:
-    """Replicas that apply the same entries: one in memory, one with layers that are checkpointed all the time. Volumes `one`
-    and `two`, each with a session of its number."""
+    """Two replicas that apply the same entries: one in memory, and a layered one that checkpoints after each entry.
+
+    They have the volumes `one` and `two`, each with a session whose ID equals the volume's number.
+    """
 
     def __init__(self, directory: Path, waived: tuple[int, ...] = ()) -> None:
         directory.mkdir(exist_ok=True)
@@ -45,12 +49,12 @@ class Cluster:
     def apply(self, volume: int, *items: Item) -> list[Result]:
         index = self.stores[0].index_applied + 1
         hint = Proposal(index * 1000, items, volume)
-        gave = [applier.apply(index, 1, b"", hint) for applier in self.appliers]
-        assert gave[0] == gave[1]
+        results = [applier.apply(index, 1, b"", hint) for applier in self.appliers]
+        assert results[0] == results[1]
         assert self.stores[0].digest == self.stores[1].digest
         self.layered.checkpoint()
         self.log.append((Entry(index, *hint), self.stores[0].digest))
-        return list(gave[0])
+        return list(results[0])
 
     def serve(self, volume: int, op: Any) -> Result:
         return self.apply(volume, Item(0, 0, 0, op))[0]
@@ -59,14 +63,14 @@ class Cluster:
         self.seqs[volume] += 1
         return Item(volume, self.seqs[volume], 0, op)
 
-    def do(self, volume: int, *wanted: Any) -> list[Result]:
-        return self.apply(volume, *[self.item(volume, op) for op in wanted])
+    def do(self, volume: int, *operations: Any) -> list[Result]:
+        return self.apply(volume, *[self.item(volume, op) for op in operations])
 
     def create(self, volume: int, name: bytes) -> ops.Create:
         return ops.Create(self.roots[volume], name, 0o644, 0, False, ROOT)
 
     def damage(self, change: Callable[[LayeredStore | MemoryStore], None]) -> None:
-        """The same on all replicas, as a defect does it."""
+        """Apply the same damage to all replicas, as a deterministic bug would."""
         index = self.stores[0].index_applied + 1
         for store in self.stores:
             change(store)
@@ -78,17 +82,17 @@ class Cluster:
         return states[0]
 
     def repair(self) -> plan.RepairPlan:
-        found = plan.plan(self.stores[0])
-        for step in steps.steps(found.changes):
+        repair_plan = plan.plan(self.stores[0])
+        for step in steps.steps(repair_plan.changes):
             assert not self.serve(0, step).errno
-        return found
+        return repair_plan
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path)
-    yield made
-    made.layered.close()
+    replicas = Cluster(tmp_path)
+    yield replicas
+    replicas.layered.close()
 
 
 def lose_inode(cluster: Cluster, name: bytes) -> None:
@@ -96,7 +100,7 @@ def lose_inode(cluster: Cluster, name: bytes) -> None:
     cluster.damage(lambda store: store.delete(keys.inode(ino)))
 
 
-def test_a_damaged_volume_becomes_read_only_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_damaged_volume_becomes_read_only_and_the_others_stay_writable(cluster: Cluster) -> None:
     cluster.do(ONE, cluster.create(ONE, b"lost"), cluster.create(ONE, b"whole"))
     lose_inode(cluster, b"lost")
     unlink = ops.Unlink(cluster.roots[ONE], b"lost", ROOT)
@@ -106,9 +110,9 @@ def test_a_damaged_volume_becomes_read_only_and_the_others_go_on(cluster: Cluste
     assert "keelfs fsck" in after.detail
     assert cluster.do(ONE, cluster.create(ONE, b"later"))[0].errno == errno.EROFS
     assert not cluster.do(TWO, cluster.create(TWO, b"free"))[0].errno
-    held = dict(quarantine.all_quarantines(cluster.stores[0]))
-    assert held.keys() == {ONE}
-    assert held[ONE].reason == "unlink"
+    quarantines = dict(quarantine.all_quarantines(cluster.stores[0]))
+    assert quarantines.keys() == {ONE}
+    assert quarantines[ONE].reason == "unlink"
     assert [name for name, *_ in reads.readdir(cluster.stores[0], cluster.roots[ONE], 0, 10).entries] == [
         b"lost",
         b"whole",
@@ -129,23 +133,21 @@ def test_a_repair_lifts_the_quarantine(cluster: Cluster) -> None:
     cluster.do(ONE, cluster.create(ONE, b"lost"))
     lose_inode(cluster, b"lost")
     cluster.do(ONE, ops.Unlink(cluster.roots[ONE], b"lost", ROOT))
-    found = cluster.repair()
-    assert 44 in {violation.number for violation in found.found}
-    assert not found.left
+    repair_plan = cluster.repair()
+    assert 44 in {violation.number for violation in repair_plan.found}
+    assert not repair_plan.left
     assert not invariants.check(cluster.stores[0])
     assert not cluster.do(ONE, ops.Unlink(cluster.roots[ONE], b"lost", ROOT))[0].errno
 
 
-def test_accounts_that_cannot_be_closed_leave_nothing_of_the_operation(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failure_while_writing_accounts_rolls_back_the_operation(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> bytes:
         raise AssertionError("made to fail at the end of an entry")
 
     before = cluster.state()
     with monkeypatch.context() as patched:
         patched.setattr("keelfs.core.codec.encode_usage", fail)  # after the volume's own account is written
-        assert [one.errno for one in cluster.do(ONE, cluster.create(ONE, b"x"))] == [errno.EIO]
+        assert [result.errno for result in cluster.do(ONE, cluster.create(ONE, b"x"))] == [errno.EIO]
     after = cluster.state()
     assert {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)} == {
         keys.TIME,
@@ -153,12 +155,12 @@ def test_accounts_that_cannot_be_closed_leave_nothing_of_the_operation(
     }
 
 
-def test_sessions_of_a_damaged_volume_begin_and_end(cluster: Cluster) -> None:
-    [made] = cluster.do(ONE, cluster.create(ONE, b"locked"))
-    assert made.inode is not None
-    lock = ops.SetLock(made.inode.ino, 1, ops.LOCK_FLOCK, 1, 0, 2**63 - 1, 7)
+def test_sessions_of_a_damaged_volume_can_be_opened_and_closed(cluster: Cluster) -> None:
+    [created] = cluster.do(ONE, cluster.create(ONE, b"locked"))
+    assert created.inode is not None
+    lock = ops.SetLock(created.inode.ino, 1, ops.LOCK_FLOCK, 1, 0, 2**63 - 1, 7)
     assert not cluster.do(ONE, lock)[0].errno
-    ino = made.inode.ino
+    ino = created.inode.ino
     cluster.damage(lambda store: store.put(keys.locks(ino, ops.LOCK_FLOCK), b"noise"))
     opened = cluster.serve(ONE, ops.OpenSession(ONE, cluster.roots[ONE], b"secret", "other"))
     assert not opened.errno
@@ -178,14 +180,14 @@ def test_a_damaged_volume_can_be_destroyed(cluster: Cluster) -> None:
     assert not [key for key in cluster.state() if key.startswith(keys.QUARANTINE)]
 
 
-def test_a_volume_that_cannot_be_made_costs_nothing(cluster: Cluster) -> None:
+def test_a_failed_volume_creation_quarantines_no_volume(cluster: Cluster) -> None:
     cluster.damage(lambda store: store.put(keys.NEXT_VOLUME, b"noise"))
     assert cluster.serve(NEW, ops.CreateVolume("three", "{}", 0, 0, 0o755)).errno == errno.EIO
     assert not list(quarantine.all_quarantines(cluster.stores[0]))
     assert not cluster.do(TWO, cluster.create(TWO, b"free"))[0].errno
 
 
-def test_what_no_volume_owns_stops_the_node_until_it_is_waived(
+def test_a_failure_outside_any_volume_stops_the_node_until_it_is_waived(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(txn: Any, ctx: Any, op: Any) -> Result:
@@ -194,11 +196,11 @@ def test_what_no_volume_owns_stops_the_node_until_it_is_waived(
 
     monkeypatch.setitem(machine.OPS, ops.NoteMirror, machine.OPS[ops.NoteMirror]._replace(apply=fail))
     note = ops.NoteMirror("id", "host:1", 1, 1)
-    at = cluster.stores[0].index_applied + 1
-    with pytest.raises(EntryFailed, match=f"keelfs cluster waive {at} --data"):
+    index = cluster.stores[0].index_applied + 1
+    with pytest.raises(EntryFailed, match=f"keelfs cluster waive {index} --data"):
         cluster.serve(0, note)
 
-    other = Cluster(tmp_path / "other", waived=(at,))
+    other = Cluster(tmp_path / "other", waived=(index,))
     assert other.serve(0, note).errno == errno.EIO
     assert other.stores[0].get(keys.mirrored_by("id")) is None
     assert not other.do(TWO, other.create(TWO, b"free"))[0].errno
@@ -206,7 +208,7 @@ def test_what_no_volume_owns_stops_the_node_until_it_is_waived(
     other.layered.close()
 
 
-def test_damaged_counters_cost_no_more_than_the_writes_until_they_are_repaired(cluster: Cluster) -> None:
+def test_damaged_counters_only_block_writes_until_they_are_repaired(cluster: Cluster) -> None:
     for key in (keys.TIME, keys.NEXT_INO):
         cluster.damage(lambda store, key=key: store.put(key, b"noise"))  # type: ignore[misc]
     for volume in (ONE, TWO):
@@ -217,7 +219,7 @@ def test_damaged_counters_cost_no_more_than_the_writes_until_they_are_repaired(c
     assert not invariants.check(cluster.stores[0])
 
 
-def test_a_local_writes_the_same(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_quarantines_a_volume_exactly_like_its_source(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     copy = MemoryStore()
     copy.put(keys.MIRROR, mirror.encode(mirror.Mirror(0, NO_DIGEST, 0, "id", "host:1")))
     copy.mark_applied(1)
@@ -239,9 +241,9 @@ def test_a_local_writes_the_same(cluster: Cluster, monkeypatch: pytest.MonkeyPat
     records = [MirrorRecord(entry.index - 1, digest, b"", entry) for entry, digest in cluster.log]
     results = Applier(copy).apply(2, 1, b"", Proposal(0, tuple([Item(0, 0, 0, record) for record in records]), 0))
     assert [result.errno for result in results] == [0] * len(records)
-    at = mirror.find(copy)
-    assert at is not None
-    assert (at.halted, at.digest) == ("", cluster.stores[0].digest)
+    position = mirror.find(copy)
+    assert position is not None
+    assert (position.halted, position.digest) == ("", cluster.stores[0].digest)
     assert {key: value for key, value in copy.full_scan() if key != keys.MIRROR} == cluster.state()
 
 

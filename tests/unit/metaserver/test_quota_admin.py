@@ -1,4 +1,4 @@
-"""Quotas and summaries over the admin port, and what clients see of them on theirs."""
+"""Quotas and summaries on the admin port, and how they appear to clients on the client port."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Code = grpc.StatusCode
 DAY = 24 * 3600
 
 
-def whose(**fields):
+def quota_account(**fields):
     return admin_pb2.QuotaAccount(volume="vol", **fields)
 
 
@@ -44,29 +44,29 @@ async def write(peer, name, size, parent=0):
     return await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
 
 
-async def test_limits_are_changed_one_by_one(tmp_path):
+async def test_set_quota_changes_only_the_given_limits(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         inner = await mkdir(peer, b"in ner", await mkdir(peer, b"d"))
         await write(peer, b"f", 5000, inner)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(path="d/in ner"), bytes=1 << 20))
-        assert (made.path, made.number, made.bytes_used, made.files, made.dirs) == ("/d/in ner", inner, 8192, 1, 0)
-        assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 0, 7 * DAY)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), inodes=7, grace_s=60))
-        assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 7, 60)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), bytes=0))
-        assert (made.limits.bytes, made.limits.inodes) == (0, 7)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), unset=True))
-        assert not made.HasField("limits")
-        assert made == await stub.GetQuota(whose(path="/d/in ner/"))
+        quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(path="d/in ner"), bytes=1 << 20))
+        assert (quota.path, quota.number, quota.bytes_used, quota.files, quota.dirs) == ("/d/in ner", inner, 8192, 1, 0)
+        assert (quota.limits.bytes, quota.limits.inodes, quota.limits.grace_s) == (1 << 20, 0, 7 * DAY)
+        quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=inner), inodes=7, grace_s=60))
+        assert (quota.limits.bytes, quota.limits.inodes, quota.limits.grace_s) == (1 << 20, 7, 60)
+        quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=inner), bytes=0))
+        assert (quota.limits.bytes, quota.limits.inodes) == (0, 7)
+        quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=inner), unset=True))
+        assert not quota.HasField("limits")
+        assert quota == await stub.GetQuota(quota_account(path="/d/in ner/"))
 
 
-async def test_a_path_that_is_not_utf8_is_kept_exactly(tmp_path):
+async def test_a_quota_path_that_is_not_utf8_is_preserved(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         await mkdir(peer, b"sub", await mkdir(peer, b"\xff"))
         await mkdir(peer, b"sub", await mkdir(peer, "\ufffd".encode()))
-        account = whose(raw_path=b"/\xff")
+        account = quota_account(raw_path=b"/\xff")
         quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, inodes=9))
         assert (quota.path, quota.raw_path) == ("/\ufffd", b"/\xff")
         assert os.fsencode(describe(await stub.GetQuota(account))["path"]) == b"/\xff"
@@ -83,25 +83,25 @@ async def test_a_path_that_is_not_utf8_is_kept_exactly(tmp_path):
         assert await asyncio.to_thread(watched_paths) == [b"/\xff", b"/\xff/sub", b"/\xff"]
 
 
-async def test_refusals_say_what_is_wrong(tmp_path):
+async def test_invalid_quota_requests_are_refused_with_a_reason(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         file = ino_of(await peer.create(b"f"))
         await harness.make_volume("second")
-        for request, why in (
-            (whose(number=file), (Code.INVALID_ARGUMENT, "not-a-directory", errno.ENOTDIR)),
-            (whose(path="none"), (Code.NOT_FOUND, "refused", errno.ENOENT)),
-            (whose(kind=1, number=1 << 32), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
-            (whose(path="a", raw_path=b"b"), (Code.INVALID_ARGUMENT, "bad-path", errno.EINVAL)),
-            (whose(kind=3), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
+        for request, expected in (
+            (quota_account(number=file), (Code.INVALID_ARGUMENT, "not-a-directory", errno.ENOTDIR)),
+            (quota_account(path="none"), (Code.NOT_FOUND, "refused", errno.ENOENT)),
+            (quota_account(kind=1, number=1 << 32), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
+            (quota_account(path="a", raw_path=b"b"), (Code.INVALID_ARGUMENT, "bad-path", errno.EINVAL)),
+            (quota_account(kind=3), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
             (admin_pb2.QuotaAccount(volume="second", number=peer.root), (Code.NOT_FOUND, "other-volume", errno.ENOENT)),
         ):
-            assert await refused(stub.GetQuota(request)) == why, request
-        above = admin_pb2.SetQuotaRequest(account=whose(), bytes=5, soft_bytes=6)
-        assert await refused(stub.SetQuota(above)) == (Code.INVALID_ARGUMENT, "refused", errno.EINVAL)
+            assert await refused(stub.GetQuota(request)) == expected, request
+        soft_above_hard = admin_pb2.SetQuotaRequest(account=quota_account(), bytes=5, soft_bytes=6)
+        assert await refused(stub.SetQuota(soft_above_hard)) == (Code.INVALID_ARGUMENT, "refused", errno.EINVAL)
 
 
-async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypatch):
+async def test_list_quotas_returns_all_limited_accounts_in_pages(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.replica.quota_accounts.PAGE", 3)
     monkeypatch.setattr("keelfs.metaserver.replica.directory_paths.PAGE", 2)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
@@ -109,19 +109,25 @@ async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypat
         folders = [await mkdir(peer, b"d%d" % at) for at in range(8)]
         inner = await mkdir(peer, b"x", folders[5])
         for number in (*folders[:7], inner, peer.root):
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=number), inodes=100))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=number), inodes=100))
         for number in (5, 6, 2**32 - 1):
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=number), bytes=1 << 30))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(kind=1, number=number), bytes=1 << 30))
 
         async def listed(everybody):
             pages = stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol", all=everybody))
             return [quota async for page in pages for quota in page.quotas]
 
-        found = await listed(everybody=False)
-        assert {one.path for one in found if not one.kind} == {"/", "/d5/x", *(f"/d{at}" for at in range(7))}
-        assert [one.number for one in found if one.kind] == [5, 6, 2**32 - 1]
+        limited = await listed(everybody=False)
+        assert {quota.path for quota in limited if not quota.kind} == {"/", "/d5/x", *(f"/d{at}" for at in range(7))}
+        assert [quota.number for quota in limited if quota.kind] == [5, 6, 2**32 - 1]
         everybody = await listed(everybody=True)
-        assert [(one.kind, one.number) for one in everybody if one.kind] == [(1, 0), (1, 5), (1, 6), (1, 2**32 - 1), (2, 0)]
+        assert [(quota.kind, quota.number) for quota in everybody if quota.kind] == [
+            (1, 0),
+            (1, 5),
+            (1, 6),
+            (1, 2**32 - 1),
+            (2, 0),
+        ]
 
 
 async def test_a_tree_that_is_being_removed_has_no_path(tmp_path):
@@ -135,7 +141,7 @@ async def test_a_tree_that_is_being_removed_has_no_path(tmp_path):
         assert await DirectoryPaths(store).of([removed, 999]) == {removed: b"", 999: b""}
 
 
-async def test_a_summary_shows_the_largest_and_the_rest_as_one(tmp_path, monkeypatch):
+async def test_a_summary_shows_the_largest_entries_and_totals_the_rest(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.admin.summaries.PAGE", 3)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
@@ -180,7 +186,7 @@ async def test_a_summary_of_the_root_leaves_out_the_trash(tmp_path):
         assert await names() == []
 
 
-async def test_statfs_is_that_of_the_tightest_limit(tmp_path):
+async def test_statfs_reports_the_tightest_quota(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         outer = await mkdir(peer, b"outer")
@@ -188,23 +194,23 @@ async def test_statfs_is_that_of_the_tightest_limit(tmp_path):
         await write(peer, b"f", 4096, inner)
         await write(peer, b"g", 40960, outer)
         file = ino_of(await peer.lookup(b"f", inner))
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=outer), bytes=65536, inodes=100))
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), bytes=1 << 20, inodes=5))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=outer), bytes=65536, inodes=100))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=inner), bytes=1 << 20, inodes=5))
 
         async def statfs(ino):
-            found = (await peer.read(statfs=meta_pb2.StatFs(ino=ino))).statfs
-            return found.bytes_total, found.bytes_used, found.inodes_total, found.inodes_used
+            stats = (await peer.read(statfs=meta_pb2.StatFs(ino=ino))).statfs
+            return stats.bytes_total, stats.bytes_used, stats.inodes_total, stats.inodes_used
 
         assert await statfs(peer.root) == (0, 45056, 0, 5)
         assert await statfs(outer) == (65536, 45056, 100, 3)
-        assert await statfs(inner) == await statfs(file) == (65536, 45056, 5, 1)  # the outer one leaves less
+        assert await statfs(inner) == await statfs(file) == (65536, 45056, 5, 1)  # the outer quota has fewer bytes free
         removed = await mkdir(peer, b"removed", inner)
         await peer.read(open=meta_pb2.Open(ino=removed))
         assert not (await peer.change(rmdir=meta_pb2.RmDir(parent=inner, name=b"removed"))).errno
-        assert await statfs(removed) == (0, 45056, 0, 6)  # somebody's working directory: it is nowhere
+        assert await statfs(removed) == (0, 45056, 0, 6)  # a removed working directory is below no quota
 
 
-async def test_attributes_that_the_server_computes(tmp_path):
+async def test_virtual_xattrs_report_a_directorys_usage_and_quota(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folder = await mkdir(peer, b"d")
@@ -212,13 +218,13 @@ async def test_attributes_that_the_server_computes(tmp_path):
         await write(peer, b"f", 5000, folder)
 
         async def get(name, ino=folder, **cred):
-            asked = meta_pb2.GetXattr(ino=ino, name=name, cred=meta_pb2.Cred(**cred))
-            found = await peer.read(getxattr=asked)
-            return found.data or found.errno
+            request = meta_pb2.GetXattr(ino=ino, name=name, cred=meta_pb2.Cred(**cred))
+            response = await peer.read(getxattr=request)
+            return response.data or response.errno
 
         assert [await get(b"keel." + name) for name in (b"rsize", b"rfiles", b"rdirs")] == [b"8192", b"1", b"1"]
         assert await get(b"keel.quota") == errno.ENODATA
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=folder), soft_inodes=9, grace_s=60))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=folder), soft_inodes=9, grace_s=60))
         assert await get(b"keel.quota") == b"soft_inodes=9 grace_s=60"
         assert await get(b"keel.other") == errno.EOPNOTSUPP
         assert await get(b"keel.rsize", ino_of(await peer.lookup(b"f", folder))) == errno.ENODATA
@@ -227,11 +233,11 @@ async def test_attributes_that_the_server_computes(tmp_path):
         assert not (await peer.read(listxattr=meta_pb2.ListXattr(ino=folder))).data
 
 
-async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypatch):
+async def test_status_lists_the_accounts_above_a_soft_limit(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folder = await mkdir(peer, b"d")
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=folder), soft_bytes=4096, grace_s=1000))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(number=folder), soft_bytes=4096, grace_s=1000))
         await write(peer, b"f", 4096, folder)
         leader_state = harness.server.leader_state
         survey = leader_state.limit_survey
@@ -239,17 +245,17 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypat
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         await write(peer, b"g", 1, folder)
         await survey.look()
-        (told,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
-        assert (told.volume, told.path, told.bytes_used) == ("vol", "/d", 8192)
-        assert 900 < told.grace_left_s <= 1000
+        (exceeded,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+        assert (exceeded.volume, exceeded.path, exceeded.bytes_used) == ("vol", "/d", 8192)
+        assert 900 < exceeded.grace_left_s <= 1000
         monkeypatch.setattr(harness.server.resources.time, "shift_s", lambda: 86_400)  # the cluster was down for a day
         (shifted,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
-        assert shifted.soft_exceeded_since_ns == (await stub.GetQuota(whose(number=folder))).soft_exceeded_since_ns
-        await peer.unlink(b"g", folder)  # at once, without another look
+        assert shifted.soft_exceeded_since_ns == (await stub.GetQuota(quota_account(number=folder))).soft_exceeded_since_ns
+        await peer.unlink(b"g", folder)  # takes effect without another survey
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
 
 
-async def test_a_session_hears_of_limits_and_keeps_its_reservation_until_it_comes_back(tmp_path):
+async def test_a_session_is_notified_of_limits_and_loses_its_reservation_on_resume(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer, other = await harness.peer(), await harness.peer()
         assert not peer.attached.limited
@@ -259,15 +265,15 @@ async def test_a_session_hears_of_limits_and_keeps_its_reservation_until_it_come
         assert (await harness.peer()).attached.limited
         ino = ino_of(await peer.create(b"f"))
 
-        async def reserve(who, least):
-            found = await who.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, needed=least, wanted=least))
-            return found.errno or found.granted_bytes
+        async def reserve(client, needed):
+            response = await client.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, needed=needed, wanted=needed))
+            return response.errno or response.granted_bytes
 
         assert await reserve(peer, 32768) == 32768
         assert await reserve(other, 32768) == errno.EAGAIN
         await peer.until(lambda: any(note.HasField("quota_wanted") for note in peer.notes))
-        back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
-        assert back.attached.limited
+        resumed = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert resumed.attached.limited
         assert await reserve(other, 32768) == 32768
 
 
@@ -286,21 +292,21 @@ async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp
         assert leader_state.tables.reservations.held == 4096
 
 
-async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
+async def test_clients_are_notified_when_the_last_byte_limit_is_removed(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         survey = harness.server.leader_state.limit_survey
         for more, limited in (({"inodes": 7}, None), ({"bytes": 1 << 20}, True), ({"bytes": 0}, False)):
             peer.notes.clear()
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=5), **more))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(kind=1, number=5), **more))
             await survey.look()
-            await peer.create(b"f")  # its answer comes after what was to be told
-            told = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
-            assert (told[-1] if told else None) is limited
+            await peer.create(b"f")  # its answer follows any pending notifications
+            announced = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
+            assert (announced[-1] if announced else None) is limited
             assert (await harness.peer()).attached.limited is bool(limited)
 
 
-async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, monkeypatch):
+async def test_path_lookup_in_a_deep_tree_is_bounded_and_does_not_block_the_loop(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.replica.directory_paths._LIMITED_DEPTH_MAX", 3)
     async with serving(tmp_path) as harness:
         peer, store, name = await harness.peer(), harness.server.store, b"n" * 255
@@ -308,8 +314,8 @@ async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, mon
         for _ in range(17):
             chain.append(await mkdir(peer, name, chain[-1]))
         for depth, limits in ((16, {}), (3, {"entries_max": 100})):
-            found = [await DirectoryPaths(store, **limits).of([ino]) for ino in chain[depth : depth + 2]]
-            assert found == [{chain[depth]: (b"/" + name) * depth}, {chain[depth + 1]: b""}]
+            paths = [await DirectoryPaths(store, **limits).of([ino]) for ino in chain[depth : depth + 2]]
+            assert paths == [{chain[depth]: (b"/" + name) * depth}, {chain[depth + 1]: b""}]
         monkeypatch.setattr("keelfs.base.paced.STEP_S", -1)
         search, turns = asyncio.create_task(DirectoryPaths(store).of(chain[-1:])), 0
         while not search.done():
@@ -319,12 +325,12 @@ async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, mon
 
 
 @pytest.mark.full
-async def test_statfs_shows_only_the_quotas_of_users_as_whom_the_grant_can_write(tmp_path):
+async def test_statfs_shows_a_users_quota_only_if_the_grant_can_write_as_that_user(tmp_path):
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         async with site.admin.admin_stub() as stub:
             for uid in (1, 2):
-                await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=uid), inodes=10 * uid))
+                await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(kind=1, number=uid), inodes=10 * uid))
 
         async def limits(name, **terms):
             peer = await site.mounted(name, **terms)

@@ -51,7 +51,7 @@ async def test_a_client_claims_its_lease_only_while_it_is_valid(tmp_path, monkey
             await unleased
 
 
-async def test_the_grace_period_waits_until_a_mount_without_exclusive_leases_uses_its_new_stream(tmp_path):
+async def test_the_grace_period_lasts_until_a_resumed_mount_uses_its_new_stream(tmp_path):
     """A mount that searches for a leader attaches while it still trusts its old stream, and may never get the answer."""
     async with cluster(tmp_path) as nodes:
         attached = (await nodes["n1"].peer(acknowledges=True)).attached

@@ -1,4 +1,4 @@
-"""What it costs to remove small files that a backup has."""
+"""The cost of removing small files that a backup's snapshot keeps."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.metaserver.instant_log import Bench
 FILES = 150
 
 
-async def test_a_run_shares_its_searches_and_one_step_reaps_its_files(monkeypatch):
+async def test_a_run_of_unlinks_shares_its_scans_and_is_reaped_in_one_step(monkeypatch):
     bench = Bench()
     await bench.make_volume()
     root, session = bench.volume.root, await bench.open_session()

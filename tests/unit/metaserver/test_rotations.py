@@ -10,7 +10,7 @@ DIRECTORY = 7
 
 
 def queued(members: int) -> tuple[Rotations, list[int]]:
-    """A queue of the sessions from 1 on, and the list that each enters when it need not wait any more."""
+    """Return a rotation of the sessions 1 to `members`, and a list to which each is appended when its wait ends."""
     rotations, released = Rotations(), list[int]()
     for session in range(1, members + 1):
         rotations.enqueue(session, DIRECTORY, 0)
@@ -18,7 +18,7 @@ def queued(members: int) -> tuple[Rotations, list[int]]:
     return rotations, released
 
 
-def test_the_quantum_goes_round_in_order() -> None:
+def test_a_lease_rotates_among_sessions_in_order() -> None:
     rotations, released = queued(3)
     rotations.enqueue(1, DIRECTORY, 0)
     assert rotations.defer_until_quantum(1, partial(released.append, 1))
@@ -28,7 +28,7 @@ def test_the_quantum_goes_round_in_order() -> None:
     assert released == [2, 3, 1]
 
 
-def test_a_session_that_keeps_the_quantum_ends_the_rotation() -> None:
+def test_a_session_that_overruns_its_quantum_ends_the_rotation() -> None:
     rotations, released = queued(3)
     rotations.pause_overdue(QUANTUM_MAX_S)
     assert not released
@@ -42,7 +42,7 @@ def test_too_many_mounts_end_the_rotation() -> None:
     assert (len(released), rotations.directories) == (MEMBERS_MAX - 1, {})
 
 
-def test_pauses_double_and_start_over_after_a_calm_time() -> None:
+def test_rotation_pauses_double_and_reset_after_a_quiet_period() -> None:
     rotations, now_s = queued(1)[0], 0.0
     for calm_s, length_s in ((0, PAUSE_S), (0, 2 * PAUSE_S), (0, 4 * PAUSE_S), (PAUSE_MAX_S, PAUSE_S)):
         rotations.pause(DIRECTORY, now_s := now_s + calm_s)

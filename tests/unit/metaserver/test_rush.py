@@ -1,4 +1,4 @@
-"""The rush after a failover: while a crowd comes back, the new leader saves work."""
+"""The rush after a failover: while a crowd reconnects, the new leader skips or batches some of its work."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from tests.unit.metaserver.working import report
 
 @pytest.fixture
 async def rush(tmp_path, monkeypatch):
-    """Of six sessions, `first` is back at the new leader. Each of `others` resumes one. The rush lasts until one is left."""
+    """A new leader with six sessions, of which only `first` has resumed.
+
+    Each function in `others` resumes another session. The rush lasts until only one session is missing.
+    """
     monkeypatch.setattr(sessions, "RETURNING_S", 1000)
     monkeypatch.setattr(leader_activity, "_SLOTS", 100)
     monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
@@ -29,8 +32,8 @@ async def rush(tmp_path, monkeypatch):
         nodes.log.lead("n2")
         await until(lambda: nodes.leader_state("n2"))
         leader = nodes.leader_state("n2")
-        first, *others = [partial(nodes["n2"].peer, session=one.session, secret=one.secret) for one in before]
-        assert not leader.sessions.is_rush  # nobody may come at all
+        first, *others = [partial(nodes["n2"].peer, session=attached.session, secret=attached.secret) for attached in before]
+        assert not leader.sessions.is_rush  # not before the first resume, because no session may ever return
         yield SimpleNamespace(leader=leader, first=await first(), others=others, node=nodes.node("n2"))
 
 
@@ -38,8 +41,8 @@ def read_bytes(rush):
     return rush.leader.activity.recent(leader_activity.ALL).numbers["read_bytes", ""]
 
 
-async def test_reports_are_skipped_and_the_next_one_has_their_counts(rush):
-    """The first report of a resumed session is where counting begins: the last leader has counted the rest."""
+async def test_mount_reports_skipped_in_a_rush_are_counted_with_the_next_one(rush):
+    """The first report of a resumed session is the baseline, because the previous leader has counted everything before it."""
     for count in (100, 130):
         await report(rush.first, read_bytes=count)
     assert not rush.leader.sessions.get(rush.first.attached.session).reports.has_reported
@@ -49,13 +52,13 @@ async def test_reports_are_skipped_and_the_next_one_has_their_counts(rush):
     assert read_bytes(rush) == 50
 
 
-async def test_a_mount_that_detaches_loses_no_counts(rush):
+async def test_a_mount_that_detaches_in_a_rush_loses_no_counts(rush):
     await report(rush.first, read_bytes=100)
     await report(rush.first, read_bytes=130, detach=True)
     assert read_bytes(rush) == 30
 
 
-async def test_a_malformed_report_that_was_skipped_spoils_no_later_one(rush):
+async def test_a_skipped_malformed_report_does_not_affect_later_reports(rush):
     await rush.first.send(pb.ClientFrame(report=b"\xff"))
     await rush.first.read(confirm=pb.Confirm())
     for resume in rush.others[:4]:
@@ -65,7 +68,7 @@ async def test_a_malformed_report_that_was_skipped_spoils_no_later_one(rush):
     assert read_bytes(rush) == 30
 
 
-async def test_attaches_share_a_round_between_the_nodes_only_in_a_crowd(rush, monkeypatch):
+async def test_attaches_share_a_read_barrier_only_in_a_crowd(rush, monkeypatch):
     due, ends_s = asyncio.Event(), []
 
     async def sleep(seconds):

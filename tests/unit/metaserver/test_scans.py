@@ -42,17 +42,19 @@ class Tree(World):
     def __init__(self):
         super().__init__('{"store": "s3://bucket"}', Checkpoint())
         for path in ("a", "d/", "d/b", "d/e/", *FILES[2:]):
-            above, _, name = path.rstrip("/").rpartition("/")
-            where = {"parent": self.resolve(above), "name": name.encode(), "cred": ROOT, "umask": 0}
-            self.inode_of(ops.MkDir(**where, mode=0o755) if path[-1] == "/" else ops.MkNod(**where, mode=stat.S_IFREG, rdev=0))
+            parent_path, _, name = path.rstrip("/").rpartition("/")
+            fields = {"parent": self.resolve(parent_path), "name": name.encode(), "cred": ROOT, "umask": 0}
+            self.inode_of(
+                ops.MkDir(**fields, mode=0o755) if path[-1] == "/" else ops.MkNod(**fields, mode=stat.S_IFREG, rdev=0)
+            )
 
     def change(self, path, **fields):
         inode = reads.getattr(self.txn, self.resolve(path))._replace(**fields)
         self.txn.put(keys.inode(inode.ino), codec.encode_inode(inode))
 
     def fill(self, path, *parts):
-        self.txn.put(keys.chunk(self.resolve(path), 0), extents.encode(Extent(*one, False) for one in parts))
-        self.change(path, allocated=(size := sum(one[1] for one in parts)), size=size)
+        self.txn.put(keys.chunk(self.resolve(path), 0), extents.encode(Extent(*part, False) for part in parts))
+        self.change(path, allocated=(size := sum(part[1] for part in parts)), size=size)
 
     def scan(self, top="", uid=0, **request):
         mounted = grant.encode(grant.Grant("me", grant.Role.MOUNT, "vol", users=(uid,), groups=(uid,)))
@@ -64,7 +66,7 @@ class Tree(World):
 
 
 def paths(pieces):
-    return [(one.directory + name).decode() for piece in pieces for one in piece.found for name in one.names.split(b"\0")]
+    return [(batch.directory + name).decode() for piece in pieces for batch in piece.found for name in batch.names.split(b"\0")]
 
 
 @pytest.fixture
@@ -75,7 +77,7 @@ def tree(monkeypatch):
     return Tree()
 
 
-def test_a_search_continues_from_each_position(tree):
+def test_find_can_resume_from_every_position(tree):
     pieces = list(tree.scan(find={}))
     for at, piece in enumerate(pieces, 1):
         assert paths(pieces[:at]) + paths(tree.scan(find={"position": piece.position})) == FILES
@@ -84,13 +86,13 @@ def test_a_search_continues_from_each_position(tree):
 
 
 @pytest.mark.parametrize("mode", [0o700, 0o711, 0o744])
-def test_neither_a_running_scan_nor_a_position_leads_through_a_closed_directory(tree, mode):
+def test_running_and_resumed_scans_skip_a_directory_that_became_inaccessible(tree, mode):
     running, inner = tree.scan(uid=7, find={}), tree.scan("d", uid=7, find={})
     position = next(piece.position for piece in running if "d/e/c" in paths([piece]))
     next(inner)
     tree.change("d", mode=stat.S_IFDIR | mode)
     for rest in (list(running), list(tree.scan(uid=7, find={"position": position}))):
-        assert (paths(rest), [one.path for piece in rest for one in piece.skipped]) == (["i"], [b"d"])
+        assert (paths(rest), [skipped.path for piece in rest for skipped in piece.skipped]) == (["i"], [b"d"])
     with pytest.raises(FsError) as refusal:
         next(inner)
     assert refusal.value.errno == errno.EACCES
@@ -103,7 +105,7 @@ def test_a_scan_fails_if_its_volume_moves_away(tree):
         list(running)
 
 
-def test_ages_follow_changes_and_reads(tree):
+def test_file_ages_in_a_scan_reflect_changes_and_reads(tree):
     tree.change("a", ctime_ns=99 * DAY_NS)
     use_pages.set_day(tree.txn, tree.volume, tree.resolve("i"), 80)
     assert tree.cells("unused_days", "files", usage=GROUPING_TOTAL) == {(0, 1), (7, 1), (90, 5)}
@@ -111,7 +113,7 @@ def test_ages_follow_changes_and_reads(tree):
     assert paths(tree.scan(find={"conditions": {"unmodified_ns": 30 * DAY_NS}})) == FILES[1:]
 
 
-def test_each_class_has_its_price_and_its_minimum_size(tree):
+def test_scan_costs_use_the_price_and_minimum_size_of_each_storage_class(tree):
     tree.fill("d/b", (0, MIB, 1, 0, MIB), (MIB, 4096, 2, 0, 4096))
     slice_classes.keep(tree.txn, tree.volume, 2, "GLACIER_IR", 1)
     assert tree.cells("name", "storage_class", "bytes", "files", "cost", usage=GROUPING_DIRECTORY) == {
@@ -128,16 +130,16 @@ def test_each_class_has_its_price_and_its_minimum_size(tree):
 def test_each_byte_of_a_shared_slice_counts_once(tree, monkeypatch, pass_owners):
     monkeypatch.setattr(bucket, "PASS_OWNERS", pass_owners)
     tree.txn.put(keys.slice_refs(1), codec.encode_counter(len(FILES) - 1))
-    for chance in map(random.Random, range(100)):
+    for rng in map(random.Random, range(100)):
         owners = {}
         for uid, path in enumerate(FILES):
-            start, length = chance.randrange(20), chance.randrange(1, 9)
+            start, length = rng.randrange(20), rng.randrange(1, 9)
             tree.fill(path, (0, length, 1, start, 30))
             tree.change(path, uid=uid)
             owners = dict.fromkeys(range(start, start + length), b"%d" % uid) | owners
         expected = {(name, "live", size) for name, size in Counter(owners.values()).items()}
-        found = {one for one in tree.cells("name", "part", "bytes", bucket=GROUPING_USER) if one[2]}
-        assert found == expected | {(b"0", "dead", 30 - len(owners)), (b"0", "trailers", 56)}
+        cells = {cell for cell in tree.cells("name", "part", "bytes", bucket=GROUPING_USER) if cell[2]}
+        assert cells == expected | {(b"0", "dead", 30 - len(owners)), (b"0", "trailers", 56)}
 
 
 def test_many_inodes_are_decoded_like_single_ones():
@@ -151,7 +153,10 @@ def test_many_inodes_are_decoded_like_single_ones():
 
 @pytest.fixture
 def running(monkeypatch):
-    """Replaces the child process: a search sends 100 large pieces, and any other scan hangs. Lists the running orders."""
+    """Replace the scan's child process: a search sends 100 large pieces, and any other scan hangs.
+
+    Return the list of the orders that are running.
+    """
     orders = []
 
     async def output(*arguments):
@@ -169,8 +174,8 @@ def running(monkeypatch):
 
 
 @pytest.mark.full
-async def test_scans_wait_in_turn_and_one_user_cannot_take_all_turns(tmp_path, running, monkeypatch):
-    monkeypatch.setattr(scan_admin, "SILENCE_S", 0.02)
+async def test_scans_are_queued_and_one_user_cannot_take_all_slots(tmp_path, running, monkeypatch):
+    monkeypatch.setattr(scan_admin, "HEARTBEAT_S", 0.02)
     async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
         await site.admin.make_volume()
         await site.grant("team")
@@ -180,15 +185,15 @@ async def test_scans_wait_in_turn_and_one_user_cannot_take_all_turns(tmp_path, r
             queued.append((await calls[-1].read()).is_queued)
         assert (queued, len(running)) == ([False, True, True, False, False, True], 3)
         calls[0].cancel()
-        await until(lambda: [one.grant_json for one in running] == [""] * 3)
+        await until(lambda: [order.grant_json for order in running] == [""] * 3)
         for call in calls:
             call.cancel()
         await until(lambda: not running)
 
 
 @pytest.mark.full
-async def test_a_slow_reader_loses_its_process_and_still_gets_every_file(tmp_path, running, monkeypatch):
-    monkeypatch.setattr(scan_admin, "PATIENCE_S", 0.1)
+async def test_a_slow_readers_scan_is_stopped_and_resumed_without_missing_a_file(tmp_path, running, monkeypatch):
+    monkeypatch.setattr(scan_admin, "SLOW_CALLER_TIMEOUT_S", 0.1)
     async with local_volume(tmp_path) as volume:
         positions = (at for piece in volume.admin.scan(ScanRequest(volume="vol", find={})) for at in piece.position)
         assert await asyncio.to_thread(next, positions) == 1

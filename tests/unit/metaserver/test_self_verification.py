@@ -1,4 +1,4 @@
-"""The nodes compare their states by themselves: when a marker is logged, who reports, what is said."""
+"""Nodes compare their states automatically: when markers are logged, which nodes report, and how a mismatch is logged."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MARKER = marks.encode(marks.KeyRange(b"", is_periodic=True))
 
 @dataclass
 class Cluster:
-    """ClusterControl, as far as it is asked."""
+    """A fake of the parts of ClusterControl that SelfVerification uses."""
 
     voters: frozenset[str] = VOTERS
     reachable: frozenset[str] = VOTERS
@@ -57,7 +57,7 @@ class Cluster:
 
 @dataclass
 class Applier:
-    """And its store. The marker n ends the range n."""
+    """A fake of both the applier and its store. Marker n ends key range n."""
 
     ranges: int
 
@@ -70,7 +70,7 @@ class Applier:
         return SimpleNamespace(entries=self.ranges * marks.RANGE_KEYS - 1)
 
 
-def made(cluster, leads=lambda: True, interval_s=0.001, ranges=1):
+def make_verification(cluster, leads=lambda: True, interval_s=0.001, ranges=1):
     return SelfVerification(Applier(ranges), Applier(ranges), cluster, "n1", leads, random.Random(1), interval_s)
 
 
@@ -81,15 +81,15 @@ async def run_during(verification, waiting):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_leader_logs_a_marker_again_and_again():
+async def test_a_leader_logs_verification_markers_periodically():
     cluster = Cluster()
-    await run_during(made(cluster), until(lambda: len(cluster.markers) >= 3))
+    await run_during(make_verification(cluster), until(lambda: len(cluster.markers) >= 3))
     assert set(cluster.markers) == {MARKER}
 
 
-async def test_a_refusal_is_tried_again():
+async def test_a_refused_verification_marker_is_retried():
     cluster = Cluster(refusing=True)
-    verification = made(cluster)
+    verification = make_verification(cluster)
     await run_during(verification, let_pass_async(0.03, "some attempts are refused"))
     assert not cluster.markers
     cluster.refusing = False
@@ -105,14 +105,14 @@ async def test_a_refusal_is_tried_again():
     ],
     ids=["a follower", "nobody in reach", "nobody else"],
 )
-async def test_a_node_without_another_voter_in_reach_logs_no_marker(cluster, leads):
-    await run_during(made(cluster, lambda: leads), let_pass_async(0.04, "many intervals"))
+async def test_only_a_leader_with_another_reachable_voter_logs_markers(cluster, leads):
+    await run_during(make_verification(cluster, lambda: leads), let_pass_async(0.04, "many intervals"))
     assert not cluster.markers
 
 
-async def test_every_node_reports_what_it_digests_at_its_own_markers_only():
+async def test_a_node_reports_its_digest_only_for_periodic_markers():
     cluster = Cluster()
-    verification = made(cluster)
+    verification = make_verification(cluster)
     for index, payload in ((7, MARKER), (8, b""), (101, MARKER), (9, MARKER)):
         verification.marked(index, payload)
     await until(lambda: len(cluster.reported) == 2)
@@ -120,9 +120,9 @@ async def test_every_node_reports_what_it_digests_at_its_own_markers_only():
     await verification.close()
 
 
-async def test_damage_that_was_met_hurries_one_pass():
+async def test_detected_damage_triggers_one_immediate_verification_pass():
     cluster = Cluster()
-    verification = made(cluster, interval_s=3600.0, ranges=3)
+    verification = make_verification(cluster, interval_s=3600.0, ranges=3)
 
     async def hurry():
         for _ in range(3):
@@ -134,28 +134,28 @@ async def test_damage_that_was_met_hurries_one_pass():
     assert len(cluster.markers) == 3
 
 
-async def test_a_new_leader_continues_the_pass():
+async def test_a_new_leader_continues_the_verification_pass():
     cluster = Cluster(markers=[marks.encode(marks.KeyRange(b"", is_periodic=True))])
-    verification = made(cluster, ranges=3)
+    verification = make_verification(cluster, ranges=3)
     cluster.marked = verification.marked
     verification.marked(1, cluster.markers[0])
     await run_during(verification, until(lambda: len(cluster.markers) >= 4))
-    assert [marks.decode(one).after for one in cluster.markers[:4]] == [b"", b"key 1", b"key 2", b""]
+    assert [marks.decode(marker).after for marker in cluster.markers[:4]] == [b"", b"key 1", b"key 2", b""]
 
 
 @pytest.mark.parametrize(("reports", "named"), [({}, None), ({"n1": b"same", "n2": b"other"}, ["n2"])])
-async def test_a_missing_report_is_no_difference_and_another_digest_is(monkeypatch, reports, named):
+async def test_a_different_digest_is_a_mismatch_but_a_missing_report_is_not(monkeypatch, reports, named):
     errors = []
     log = SimpleNamespace(error=lambda text, **facts: errors.append(facts), info=lambda text, **facts: None)
     monkeypatch.setattr(self_verification, "_log", log)
-    monkeypatch.setattr(self_verification, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(self_verification, "REPORT_TIMEOUT_S", 0.0)
     cluster = Cluster(reports=reports)
-    await run_during(made(cluster, ranges=3), until(lambda: len(cluster.markers) >= 2))
+    await run_during(make_verification(cluster, ranges=3), until(lambda: len(cluster.markers) >= 2))
     assert errors[:1] == ([{"index": 1, "keys": ".." + b"key 1".hex(), "unlike_the_leader": named}] if named else [])
 
 
-async def test_a_pass_takes_the_interval_and_its_pauses_vary():
-    verification = made(Cluster(), interval_s=1000.0, ranges=10)
+async def test_a_verification_pass_is_spread_over_the_interval_with_jitter():
+    verification = make_verification(Cluster(), interval_s=1000.0, ranges=10)
     pauses = [verification.pause_s() for _ in range(50)]
     assert 100 * (1 - JITTER) <= min(pauses) < 90
     assert 110 < max(pauses) <= 100 * (1 + JITTER)

@@ -26,11 +26,11 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
 
 
-async def test_volumes_are_made_shown_and_refused_twice(tmp_path):
+async def test_volumes_are_created_and_listed_and_invalid_requests_are_refused(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
-        made = await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))
-        assert json.loads(made.settings_json)["block_bytes"] == 4 << 20
-        assert (made.inodes_used, made.bytes_used, made.destroyed) == (1, 0, False)
+        info = await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))
+        assert json.loads(info.settings_json)["block_bytes"] == 4 << 20
+        assert (info.inodes_used, info.bytes_used, info.destroyed) == (1, 0, False)
         await harness.make_volume("second")
         listed = await stub.ListVolumes(admin_pb2.ListVolumesRequest())
         assert [volume.name for volume in listed.volumes] == ["vol", "second"]
@@ -41,11 +41,11 @@ async def test_volumes_are_made_shown_and_refused_twice(tmp_path):
         assert await refused(again) == (Code.ALREADY_EXISTS, "refused", errno.EEXIST)
         bad = stub.CreateVolume(admin_pb2.CreateVolumeRequest(name="v", settings_json='{"store":"s3://a:b@c"}'))
         assert await refused(bad) == (Code.INVALID_ARGUMENT, "bad-settings", errno.EINVAL)
-        none = stub.GetVolume(admin_pb2.GetVolumeRequest(name="none"))
-        assert await refused(none) == (Code.NOT_FOUND, "no-volume", errno.ENOENT)
+        missing = stub.GetVolume(admin_pb2.GetVolumeRequest(name="none"))
+        assert await refused(missing) == (Code.NOT_FOUND, "no-volume", errno.ENOENT)
 
 
-async def test_settings_that_can_be_changed(tmp_path):
+async def test_set_volume_changes_mutable_settings_and_refuses_the_rest(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         before = json.loads((await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))).settings_json)
         assert before["acl"] is True
@@ -56,8 +56,8 @@ async def test_settings_that_can_be_changed(tmp_path):
         for bad in ('{"acl":1}', '{"block_bytes":65536}', "[]", "{"):
             refusal = stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=bad))
             assert await refused(refusal) == (Code.INVALID_ARGUMENT, "refused", errno.EINVAL)
-        none = stub.SetVolume(admin_pb2.SetVolumeRequest(name="none", settings_json="{}"))
-        assert await refused(none) == (Code.NOT_FOUND, "no-volume", errno.ENOENT)
+        missing = stub.SetVolume(admin_pb2.SetVolumeRequest(name="none", settings_json="{}"))
+        assert await refused(missing) == (Code.NOT_FOUND, "no-volume", errno.ENOENT)
 
 
 @pytest.mark.full
@@ -74,8 +74,8 @@ async def test_a_volume_in_use_is_destroyed_only_by_force(tmp_path):
         assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
         for n in range(1200):
             if n % 100 == 0:
-                made = await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d%d" % n, mode=0o755))
-            await peer.create(b"f%d" % n, parent=ino_of(made))
+                directory = await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d%d" % n, mode=0o755))
+            await peer.create(b"f%d" % n, parent=ino_of(directory))
         destroyed = await stub.DestroyVolume(admin_pb2.DestroyVolumeRequest(name="vol", force=True))
         assert destroyed.inodes >= 1213
         assert destroyed.slices == 1
@@ -86,7 +86,7 @@ async def test_a_volume_in_use_is_destroyed_only_by_force(tmp_path):
         await harness.make_volume("vol")
 
 
-async def test_a_volume_that_is_not_empty_is_kept(tmp_path):
+async def test_a_volume_that_is_not_empty_is_not_destroyed_without_force(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         await peer.create(b"f")
@@ -96,7 +96,7 @@ async def test_a_volume_that_is_not_empty_is_kept(tmp_path):
         assert await refused(stub.DestroyVolume(destroy)) == (Code.FAILED_PRECONDITION, "not-empty", errno.ENOTEMPTY)
 
 
-async def test_status_tells_sessions_and_indexes(tmp_path):
+async def test_status_reports_sessions_and_indexes(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer(client="host:/mnt:42")
         await peer.create(b"f")
@@ -107,9 +107,9 @@ async def test_status_tells_sessions_and_indexes(tmp_path):
         (session,) = status.sessions
         assert (session.client, session.volume, session.connected, session.open_files) == ("host:/mnt:42", "vol", True, 1)
         assert session.results_kept == 1
-        done = await stub.Checkpoint(admin_pb2.CheckpointRequest())
-        assert done.index == status.index_applied
-        assert (await stub.Status(admin_pb2.StatusRequest())).index_checkpointed == done.index
+        checkpoint = await stub.Checkpoint(admin_pb2.CheckpointRequest())
+        assert checkpoint.index == status.index_applied
+        assert (await stub.Status(admin_pb2.StatusRequest())).index_checkpointed == checkpoint.index
 
 
 async def test_inode_info_names_paths_and_objects(tmp_path):
@@ -152,12 +152,12 @@ async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
             assert reply.status == health_pb2.HealthCheckResponse.SERVING
         listing = reflection_pb2.ServerReflectionRequest(list_services="")
         call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(iter([listing]))
-        names = {one.name for reply in [await call.read()] for one in reply.list_services_response.service}
+        names = {listed.name for reply in [await call.read()] for listed in reply.list_services_response.service}
         assert ADMIN_SERVICE in names
         call.cancel()
 
 
-async def test_reflection_describes_a_method_with_files_from_which_go_code_can_be_generated(tmp_path):
+async def test_reflection_resolves_methods_to_files_with_a_go_package(tmp_path):
     symbols = (f"{META_SERVICE}.MkDir", f"{ADMIN_SERVICE}.SetQuota", f"{META_SERVICE}.Missing", "missing")
     requests = (reflection_pb2.ServerReflectionRequest(file_containing_symbol=symbol) for symbol in symbols)
     async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
@@ -169,8 +169,8 @@ async def test_reflection_describes_a_method_with_files_from_which_go_code_can_b
 
 
 @pytest.mark.full
-async def test_the_slices_that_are_needed(tmp_path):
-    """Used, queued for deletion, and leased: all as of one moment; inline ones have no objects and are not told."""
+async def test_slices_in_use_reports_used_queued_and_allocated_slices(tmp_path):
+    """All three sets are from the same moment. Inline slices have no objects, and are not reported."""
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
@@ -190,8 +190,8 @@ async def test_the_slices_that_are_needed(tmp_path):
         assert piece.next_slice == first + 10
 
 
-async def test_with_damaged_metadata_the_slices_in_use_are_unknown(tmp_path):
-    """What cannot be read may need anything: whoever collects garbage gets no answer that looks like one."""
+async def test_slices_in_use_fails_on_damaged_metadata(tmp_path):
+    """An unreadable chunk may refer to any slice, so gc must not get a partial answer that looks complete."""
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         store = harness.server.store
         store.put(keys.chunk(2, 0), b"junk")

@@ -17,16 +17,16 @@ class Rounds:
     def __init__(self):
         self.open = []
         self.fatal = []
-        self.told = []
+        self.outcomes = []
 
     def make(self, wait_max_s=10.0):
         return Barrier(self.open.append, self.fatal.append, wait_max_s=wait_max_s)
 
-    def tell(self, name):
-        return lambda error: self.told.append((name, type(error)))
+    def callback(self, name):
+        return lambda error: self.outcomes.append((name, type(error)))
 
 
-NOTHING = type(None)
+NO_ERROR = type(None)
 
 
 async def turns(count=6):
@@ -34,21 +34,21 @@ async def turns(count=6):
         await asyncio.sleep(0)
 
 
-async def test_those_of_one_turn_share_a_round_and_later_ones_do_not_join_it():
+async def test_only_reads_of_the_same_loop_iteration_share_a_barrier_round():
     rounds = Rounds()
     barrier = rounds.make()
-    barrier.wait(rounds.tell("a"))
-    barrier.wait(rounds.tell("b"))
+    barrier.wait(rounds.callback("a"))
+    barrier.wait(rounds.callback("b"))
     await turns()
-    barrier.wait(rounds.tell("c"))
+    barrier.wait(rounds.callback("c"))
     await turns()
     assert len(rounds.open) == 2
     rounds.open[0](1)
     await turns()
-    assert rounds.told == [("a", NOTHING), ("b", NOTHING)]
+    assert rounds.outcomes == [("a", NO_ERROR), ("b", NO_ERROR)]
     rounds.open[1](1)
     await turns()
-    assert rounds.told[2:] == [("c", NOTHING)]
+    assert rounds.outcomes[2:] == [("c", NO_ERROR)]
     assert not barrier.rounds
 
 
@@ -56,21 +56,21 @@ async def test_rounds_are_bounded_and_waiting_callers_share_the_next():
     rounds = Rounds()
     barrier = rounds.make()
     for number in range(ROUNDS_MAX + 3):
-        barrier.wait(rounds.tell(number))
+        barrier.wait(rounds.callback(number))
         await turns()
     assert len(rounds.open) == ROUNDS_MAX
     rounds.open[2](1)
     await turns()
-    assert rounds.told == [(2, NOTHING)]
+    assert rounds.outcomes == [(2, NO_ERROR)]
     assert len(rounds.open) == ROUNDS_MAX + 1
     rounds.open[-1](1)
     await turns()
-    assert [name for name, _ in rounds.told] == [2, ROUNDS_MAX, ROUNDS_MAX + 1, ROUNDS_MAX + 2]
+    assert [name for name, _ in rounds.outcomes] == [2, ROUNDS_MAX, ROUNDS_MAX + 1, ROUNDS_MAX + 2]
     barrier.close(NotLeader(None))
     await turns()
 
 
-async def test_a_round_without_an_answer_ends_in_time():
+async def test_an_unanswered_barrier_round_times_out():
     rounds = Rounds()
     barrier = rounds.make(wait_max_s=0.02)
     with pytest.raises(NoQuorum):
@@ -78,21 +78,21 @@ async def test_a_round_without_an_answer_ends_in_time():
     assert not barrier.rounds
 
 
-async def test_a_round_expires_after_an_earlier_one_was_answered_and_its_late_answer_is_dropped():
+async def test_a_later_barrier_round_times_out_too_and_its_late_answer_is_ignored():
     rounds = Rounds()
     barrier = rounds.make(wait_max_s=0.02)
     barrier.wait(lambda error: None)
     await turns()
     rounds.open[0](1)
     await let_pass_async(0.01, "the timer of the first round fires too early for the second")
-    barrier.wait(rounds.tell("b"))
+    barrier.wait(rounds.callback("b"))
     with pytest.raises(NoQuorum):
         await barrier.reached()
     rounds.open[1](1)
-    assert rounds.told == [("b", NoQuorum)]
+    assert rounds.outcomes == [("b", NoQuorum)]
 
 
-async def test_a_refusal_is_passed_on():
+async def test_a_barrier_passes_not_leader_on_to_its_readers():
     rounds = Rounds()
     barrier = rounds.make()
     waiting = asyncio.ensure_future(barrier.reached())
@@ -106,37 +106,37 @@ async def test_a_refusal_is_passed_on():
 async def test_closing_fails_waiting_and_later_readers(started):
     rounds = Rounds()
     barrier = rounds.make()
-    barrier.wait(rounds.tell("a"))
+    barrier.wait(rounds.callback("a"))
     await turns(started)
-    barrier.wait(rounds.tell("b"))
+    barrier.wait(rounds.callback("b"))
     barrier.close(NotLeader(None))
-    barrier.wait(rounds.tell("c"))
+    barrier.wait(rounds.callback("c"))
     await turns()
-    assert sorted(rounds.told) == [("a", NotLeader), ("b", NotLeader), ("c", NotLeader)]
+    assert sorted(rounds.outcomes) == [("a", NotLeader), ("b", NotLeader), ("c", NotLeader)]
     assert not barrier.rounds
     assert not rounds.fatal
 
 
-async def test_who_is_cancelled_is_passed_over():
+async def test_a_barrier_skips_a_cancelled_reader():
     rounds = Rounds()
     barrier = rounds.make()
     waiting = asyncio.ensure_future(barrier.reached())
     await turns()
     waiting.cancel()
-    barrier.wait(rounds.tell("b"))
+    barrier.wait(rounds.callback("b"))
     await turns()
     for done in rounds.open:
         done(1)
     await turns()
-    assert rounds.told == [("b", NOTHING)]
+    assert rounds.outcomes == [("b", NO_ERROR)]
     assert not rounds.fatal
 
 
-async def test_a_bug_below_or_in_a_callback_is_fatal_and_the_others_are_told():
+async def test_a_bug_in_a_barrier_is_fatal_and_the_other_readers_are_still_answered():
     rounds = Rounds()
     barrier = Barrier(lambda done: {}["defect"], rounds.fatal.append, wait_max_s=10.0)
     barrier.wait(lambda error: 1 // 0)
-    barrier.wait(rounds.tell("b"))
+    barrier.wait(rounds.callback("b"))
     await turns()
     assert [type(error) for error in rounds.fatal] == [KeyError, ZeroDivisionError]
-    assert [name for name, _ in rounds.told] == ["b"]
+    assert [name for name, _ in rounds.outcomes] == ["b"]

@@ -30,8 +30,8 @@ def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def held(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path) as made:
-        yield made
+    async with scene(tmp_path) as prepared:
+        yield prepared
 
 
 async def blocked_mkdir(harness: Harness, rival: Mount, directory: int, holder: Mount) -> asyncio.Task[pb.Response]:
@@ -43,20 +43,22 @@ async def blocked_mkdir(harness: Harness, rival: Mount, directory: int, holder: 
 
 async def resume(harness: Harness, holder: Mount, monkeypatch: pytest.MonkeyPatch) -> Mount:
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 60)
-    back = harness.stranger(Mount)
-    back.frozen, back.seq = True, holder.seq
-    return await back.attach(session=holder.attached.session, secret=holder.attached.secret, leases=True, acknowledges=True)
+    resumed = harness.stranger(Mount)
+    resumed.frozen, resumed.seq = True, holder.seq
+    return await resumed.attach(session=holder.attached.session, secret=holder.attached.secret, leases=True, acknowledges=True)
 
 
-async def test_a_change_waits_for_the_journal_and_a_read_does_not(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(
+    held: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await held.mine.close()
-    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
     assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
-    back = await resume(held.harness, held.mine, monkeypatch)
-    lock, _ = await back.mkdir(b"lock", held.leased, at_ns=1)
+    resumed = await resume(held.harness, held.mine, monkeypatch)
+    lock, _ = await resumed.mkdir(b"lock", held.leased, at_ns=1)
     assert (await held.theirs.create(b"owner", lock)).errno == errno.EINPROGRESS
-    await back.send(pb.ClientFrame(returned_all=True))
-    assert (await taking).errno == errno.EEXIST
+    await resumed.send(pb.ClientFrame(returned_all=True))
+    assert (await blocked).errno == errno.EEXIST
     await until(lambda: not list(held.harness.server.store.scan(keys.CLAIM)))
 
 
@@ -79,7 +81,7 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
 
 
 async def test_an_eviction_does_not_shorten_the_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mount may be only cut off, and still answer from its caches."""
+    """The evicted mount may merely be partitioned, and still answer from its caches."""
     async with scene(tmp_path) as old:
         session = old.mine.attached.session
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 2)
@@ -112,12 +114,12 @@ async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
     held: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await held.mine.close()
-    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
     await resume(held.harness, held.mine, monkeypatch)
     sessions = held.harness.server.leader_state.sessions
     monkeypatch.setattr(sessions, "_is_overdue", lambda *_: False)
     sessions.ttl_s = 0.01
-    assert not (await taking).errno
+    assert not (await blocked).errno
 
 
 async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> None:
@@ -127,7 +129,7 @@ async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> Non
 
 
 async def test_a_blocked_change_does_not_stop_the_later_ones(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The session cannot acknowledge their results meanwhile."""
+    """While a change is blocked, the session cannot acknowledge the results of later changes."""
     await held.mine.close()
     assert (await held.theirs.create(b"lock", held.leased)).errno == errno.EINPROGRESS
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 0)
@@ -144,14 +146,16 @@ async def test_an_unmount_deletes_its_claims_in_steps(held: Scene, monkeypatch: 
     assert not list(store.scan(keys.CLAIM))
 
 
-async def test_a_blocked_change_does_not_outlast_its_stream(held: Scene) -> None:
-    """A client could fill the leader's memory by reconnecting, and use up the share of its identity's other mounts."""
+async def test_a_blocked_change_is_released_when_its_stream_closes(held: Scene) -> None:
+    """Otherwise a client could fill the leader's memory by reconnecting, and use up the share of its identity's
+    other mounts.
+    """
     await held.mine.close()
-    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
     session = held.harness.server.leader_state.sessions.get(held.theirs.attached.session)
     lane = session.stream.lane
     assert lane.held_bytes
-    taking.cancel()
+    blocked.cancel()
     await held.theirs.close()
     await until(lambda: session.stream is None)
     assert not lane.held_bytes
@@ -163,15 +167,15 @@ async def test_changes_from_a_mirror_wait_for_a_holder_at_the_source(tmp_path: P
         holder, rival = await mount(source), await mount(mirror)
         leased, _ = await holder.mkdir(b"leased")
         await holder.close()
-        taking = await blocked_mkdir(source, rival, leased, holder)
+        blocked = await blocked_mkdir(source, rival, leased, holder)
         create = pb.Create(parent=leased, name=b"free", mode=0o644, exclusive=True)
         assert (await rival.change(create=create)).errno == errno.EINPROGRESS
         assert (await rival.lookup(b"lock", leased)).errno == errno.ENOENT
         assert claims.exists(mirror.server.store, holder.attached.session, leased)  # for a promotion
-        back = await resume(source, holder, monkeypatch)
-        await back.mkdir(b"lock", leased, at_ns=1)
-        await back.send(pb.ClientFrame(returned_all=True))
-        assert (await taking).errno == errno.EEXIST
+        resumed = await resume(source, holder, monkeypatch)
+        await resumed.mkdir(b"lock", leased, at_ns=1)
+        await resumed.send(pb.ClientFrame(returned_all=True))
+        assert (await blocked).errno == errno.EEXIST
         assert ino_of(await rival.change(seq=rival.seq, create=create)) == ino_of(await rival.lookup(b"free", leased))
         await until(lambda: not list(mirror.server.store.scan(keys.CLAIM)))
         await equal(source, mirror)

@@ -1,4 +1,4 @@
-"""clones.py: clones under way, over a log that lands at once and with a source that changes meanwhile."""
+"""clones.py: clones in progress, over a log that commits immediately, while their source changes."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ ENFORCED = Cred(0, 0)
 
 
 class CloneBench(Bench):
-    """A volume with a directory `src` of files, each with a slice; steps are of two pieces."""
+    """A volume with a directory `src` of files, each with one slice. Each step of a clone copies two pieces."""
 
     async def fill(self, files: int = 6) -> None:
         await self.make_volume()
         self.session = await self.open_session()
         self.fatal: list[BaseException] = []
-        self.allowed = asyncio.Semaphore(1000)  # steps after which a clone may go on
+        self.allowed = asyncio.Semaphore(1000)  # a clone takes one permit after each step
         self.clones = self.leader_state()
         self.root = self.volume.root
         self.top = (await self.change(self.session, ops.MkDir(self.root, b"src", 0o755, 0, ROOT))).inode.ino
         slices = (await self.change(self.session, ops.AllocateIds(ops.SLICE_IDS, 100))).first
         self.files = []
         for n in range(files):
-            made = await self.change(self.session, ops.Create(self.top, b"f%d" % n, 0o644, 0, True, ROOT))
+            created = await self.change(self.session, ops.Create(self.top, b"f%d" % n, 0o644, 0, True, ROOT))
             data = b"inline" if n % 2 else b""
             piece = ops.NewSlice(0, 0, slices + n, 6, 0, 6, data)
-            await self.change(self.session, ops.CommitSlices(made.inode.ino, (piece,), 0, False))
-            self.files.append(made.inode.ino)
+            await self.change(self.session, ops.CommitSlices(created.inode.ino, (piece,), 0, False))
+            self.files.append(created.inode.ino)
 
     def leader_state(self) -> Clones:
         async def call(op, **options):
@@ -57,19 +57,19 @@ class CloneBench(Bench):
         share = SimpleNamespace(step=nullcontext)  # a clone that waits for `allowed` must not hold up the others
         return Clones(self.store, writes, self.snapshots, share, self.fatal.append)
 
-    async def half_done(self, **how) -> asyncio.Future:
-        """A clone that has taken one step and waits for `allowed`."""
+    async def half_done(self, **options) -> asyncio.Future:
+        """Start a clone, let it take one step, and return the future of its result. It then waits for `allowed`."""
         self.allowed = asyncio.Semaphore(0)
-        answer = self.clone(**how)
+        answer = self.clone(**options)
         await settle(lambda: self.staged)
         return answer
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         for _ in range(1000):
             self.allowed.release()
 
     def clone(self, name: bytes = b"copy", seq: int = 0, ino: int = 0, cred: Cred = ENFORCED) -> asyncio.Future:
-        """The answer to a client's request, which may be sent again under its seq."""
+        """Submit a client's clone request, and return the future of its result. Pass `seq` to resend an earlier request."""
         if not seq:
             self.seq += 1
         future = asyncio.get_running_loop().create_future()
@@ -120,21 +120,21 @@ async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
     await bench.empty_source()
     await bench.change(bench.session, ops.MkDir(bench.top, b"later", 0o755, 0, ROOT))
     await bench.snapshots.delete_unused()
-    bench.go_on()
-    made = await answer
-    assert (made.errno, made.count) == (0, 7)
-    assert bench.names(made.inode.ino) == [b"f%d" % n for n in range(6)]
-    for entry in reads.readdir(bench.store, made.inode.ino, 0, 9).entries:
-        found = reads.read_slices(bench.store, entry.dentry.ino, 0, 1)
-        assert found.inode.size == 6
-        assert list(found.inline.values()) in ([], [b"inline"])
+    bench.resume()
+    cloned = await answer
+    assert (cloned.errno, cloned.count) == (0, 7)
+    assert bench.names(cloned.inode.ino) == [b"f%d" % n for n in range(6)]
+    for entry in reads.readdir(bench.store, cloned.inode.ino, 0, 9).entries:
+        contents = reads.read_slices(bench.store, entry.dentry.ino, 0, 1)
+        assert contents.inode.size == 6
+        assert list(contents.inline.values()) in ([], [b"inline"])
     await bench.sweep()
     assert not list(reads.pending_deletions(bench.store))
     assert not list(bench.store.scan(keys.SNAPSHOT))
     assert bench.is_sound()
 
 
-async def test_a_clone_from_a_snapshot_needs_no_other_and_fails_when_that_is_deleted():
+async def test_a_clone_from_a_snapshot_reuses_it_and_fails_if_it_is_deleted():
     bench = await ready()
     number = (await bench.writes.call(ops.CreateSnapshot(bench.top, b"old", ROOT))).first
     await bench.empty_source()
@@ -144,14 +144,14 @@ async def test_a_clone_from_a_snapshot_needs_no_other_and_fails_when_that_is_del
     assert bench.head.total == 1
     await bench.writes.call(ops.DeleteSnapshot(bench.volume.id, number, ROOT))
     await bench.sweep()
-    bench.go_on()
+    bench.resume()
     assert (await answer).errno == errno.ESTALE
     await settle(lambda: not bench.staged)
     assert bench.names(bench.root) == [b"src", b"whole"]
     assert bench.is_sound()
 
 
-async def test_a_file_that_moves_as_its_clone_begins_gets_a_snapshot_where_it_is_then():
+async def test_a_clone_retakes_its_snapshot_if_the_source_file_has_just_moved():
     bench = await ready()
     other = (await bench.change(bench.session, ops.MkDir(bench.root, b"other", 0o755, 0, ROOT))).inode.ino
     answer = bench.clone(ino=bench.files[0])
@@ -171,13 +171,15 @@ async def test_clones_use_up_neither_the_limits_nor_the_slots_of_snapshots(monke
     created = await bench.writes.call(ops.CreateSnapshot(bench.top, b"mine", ROOT))
     assert (created.errno, catalog.slot_of(created.first)) == (0, 2)
     assert bench.is_sound()
-    bench.go_on()
+    bench.resume()
     assert not (await answer).errno
     assert not (await bench.clone(b"at the limit")).errno
 
 
 async def test_one_sweep_removes_the_snapshots_of_many_clones():
-    """Or else parallel clones outrun the sweeper: trash and trees wait behind them, and the slots run out."""
+    """Otherwise parallel clones outrun the sweeper: the trash and removed trees wait behind them, and the snapshot slots run
+    out.
+    """
     bench = await ready()
     await asyncio.gather(*[bench.clone(b"%d" % n, ino=bench.files[0]) for n in range(3 * module.CLONES_MAX)])
     await settle(lambda: not bench.head.total)
@@ -186,7 +188,7 @@ async def test_one_sweep_removes_the_snapshots_of_many_clones():
     assert bench.is_sound()
 
 
-async def test_a_request_that_is_sent_again_joins_and_then_gets_the_first_result():
+async def test_a_resent_clone_request_gets_the_result_of_the_first():
     bench = await ready()
     first = bench.clone()
     second = bench.clone(seq=bench.seq)
@@ -196,7 +198,7 @@ async def test_a_request_that_is_sent_again_joins_and_then_gets_the_first_result
     assert bench.names(bench.root) == [b"src", b"copy"]
 
 
-async def test_what_is_refused_leaves_nothing():
+async def test_a_refused_clone_leaves_nothing_behind():
     bench = await ready()
     assert (await bench.clone(b"src")).errno == errno.EEXIST
     assert (await bench.clone(ino=bench.root)).errno == errno.EINVAL
@@ -208,11 +210,11 @@ async def test_what_is_refused_leaves_nothing():
     assert bench.is_sound()
 
 
-async def test_a_name_that_is_taken_meanwhile_is_not_replaced():
+async def test_a_clone_does_not_replace_a_name_that_was_created_meanwhile():
     bench = await ready()
     answer = await bench.half_done()
     await bench.change(bench.session, ops.MkDir(bench.root, b"copy", 0o755, 0, ROOT))
-    bench.go_on()
+    bench.resume()
     assert (await answer).errno == errno.EEXIST
     await settle(lambda: not bench.staged)
     assert bench.is_sound()
@@ -231,33 +233,33 @@ async def test_a_partial_copy_of_an_earlier_leader_is_removed_before_the_next_cl
     bench.clones = bench.leader_state()
     await bench.snapshots.delete_unused()
     assert not bench.head.total
-    bench.go_on()
+    bench.resume()
     again = bench.clone(seq=bench.seq)
     await asyncio.sleep(0)
     assert bench.staged == 1
     await bench.clones.clear()
-    made = await again
-    assert made.count == 7
+    cloned = await again
+    assert cloned.count == 7
     assert not bench.staged
     assert bench.is_sound()
 
 
-async def test_an_ended_session_needs_no_clone():
+async def test_a_clone_is_cancelled_when_its_session_ends():
     bench = await ready()
     answer = await bench.half_done()
     bench.clones.drop_session(SimpleNamespace(id=bench.session))
-    bench.go_on()
+    bench.resume()
     assert (await answer).errno == errno.ECANCELED
     await settle(lambda: not bench.staged)
     assert bench.is_sound()
 
 
-async def test_a_step_with_unknown_outcome_ends_the_clone_and_the_partial_copy_is_removed(monkeypatch):
+async def test_a_step_with_an_unknown_outcome_aborts_the_clone_and_cleans_up(monkeypatch):
     monkeypatch.setattr(module, "RETRY_S", 0)
     bench = await ready()
     answer = await bench.half_done()
     bench.log.error = OutcomeUnknown("no quorum")
-    bench.go_on()
+    bench.resume()
     assert isinstance(await answer, OutcomeUnknown)
     bench.log.error = None
     await settle(lambda: not bench.staged)

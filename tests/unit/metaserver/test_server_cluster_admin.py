@@ -38,7 +38,7 @@ def learner(name="n3", port=3):
 # --- a cluster ------------------------------------------------------------------------------------------------------
 
 
-async def test_members_as_each_node_sees_them(tmp_path):
+async def test_both_the_leader_and_a_follower_list_the_members(tmp_path):
     async with cluster(tmp_path) as nodes:
         for name, lag_known in (("n1", True), ("n2", False)):
             async with nodes[name].admin_stub() as stub:
@@ -64,13 +64,13 @@ async def test_a_member_is_added_promoted_and_removed(tmp_path):
         assert (await stub.PromoteMember(admin_pb2.MemberRequest(name="n3"))).members[2].voter
         removed = await stub.RemoveMember(admin_pb2.MemberRequest(name="n3"))
         assert [m.name for m in removed.members] == ["n1", "n2"]
-        nobody = admin_pb2.AddMemberRequest(name="n4", incarnation="x" * 100_000, peer="h:1", client="h:2", admin="h:3")
-        assert (await refused(stub.AddMember(nobody)))[:2] == (Code.INVALID_ARGUMENT, "bad-incarnation")
+        invalid = admin_pb2.AddMemberRequest(name="n4", incarnation="x" * 100_000, peer="h:1", client="h:2", admin="h:3")
+        assert (await refused(stub.AddMember(invalid)))[:2] == (Code.INVALID_ARGUMENT, "bad-incarnation")
         unknown = stub.RemoveMember(admin_pb2.MemberRequest(name="n9"))
         assert (await refused(unknown))[:2] == (Code.INVALID_ARGUMENT, "refused")
 
 
-async def test_a_change_that_would_stop_the_cluster_needs_force(tmp_path):
+async def test_a_membership_change_that_would_lose_the_quorum_needs_force(tmp_path):
     async with cluster(tmp_path, ("n1",)) as nodes, nodes["n1"].admin_stub() as stub:
         await stub.AddMember(learner())
         lost = admin_pb2.MemberRequest(name="n3")
@@ -98,8 +98,8 @@ async def test_a_follower_refuses_the_leaders_calls_and_names_its_admin_address(
         assert (await refused(stub.AddMember(learner()), "keelfs-leader"))[3] == ""
 
 
-async def test_a_node_that_knows_no_leader_answers_nothing_about_files(tmp_path):
-    """It waited for the election, and then answered without the changes in the mounts' journals."""
+async def test_a_node_without_a_leader_refuses_queries_about_files(tmp_path):
+    """Regression: the node waited for the election, and then answered without the changes in the mounts' journals."""
     async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
         nodes.log.lead(None)
         nodes.node("n2").read_barrier = AsyncMock()  # a real one waits for the election, and then succeeds
@@ -107,7 +107,7 @@ async def test_a_node_that_knows_no_leader_answers_nothing_about_files(tmp_path)
         assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, "")
 
 
-async def test_a_leader_that_steps_down_while_it_asks_the_mounts_refers_to_its_successor(tmp_path, monkeypatch):
+async def test_a_leader_deposed_while_it_awaits_journals_redirects_to_its_successor(tmp_path, monkeypatch):
     async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
 
         async def reported(*_):
@@ -118,7 +118,7 @@ async def test_a_leader_that_steps_down_while_it_asks_the_mounts_refers_to_its_s
         assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, nodes["n2"].admin)
 
 
-async def test_a_follower_reads_after_asking_the_leader(tmp_path):
+async def test_a_follower_answers_admin_reads_after_a_read_barrier(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
         before = nodes.node("n2").barriers
         await stub.ListGrants(admin_pb2.ListGrantsRequest())
@@ -129,19 +129,19 @@ async def test_a_follower_reads_after_asking_the_leader(tmp_path):
         assert status.index_applied == status.index_committed == status.index_last == len(nodes.log.entries)
 
 
-async def test_a_command_that_names_a_follower_sees_what_leaseholders_have_not_sent_yet(tmp_path, monkeypatch):
-    """`mkdir DIR; keelfs policy set DIR` failed with ENOENT, and a dump lacked the newest files."""
+async def test_a_command_sent_to_a_follower_sees_the_unsent_changes_of_leaseholders(tmp_path, monkeypatch):
+    """Regression: `mkdir DIR; keelfs policy set DIR` failed with ENOENT, and a dump lacked the newest files."""
     async with cluster(tmp_path) as nodes:
-        peer, made = await nodes["n1"].peer(), []
+        peer, created = await nodes["n1"].peer(), []
 
         async def reported(*_):  # as a leaseholder would, when the leader asks
-            made.append(await peer.create(b"%d" % len(made)))
+            created.append(await peer.create(b"%d" % len(created)))
 
         monkeypatch.setattr(nodes.leader_state("n1").leases, "reported", reported)
         summary = await ask(nodes["n2"], lambda client: client.summary("vol", path=b"0", ino=0, depth=0, entries=0))
         assert summary.ListFields()
         preview = policy_pb2.PreviewRequest(volume="vol", path=b"1")
-        assert (await ask(nodes["n2"], lambda client: list(client.preview_policy(preview))))[-1].ino == ino_of(made[1])
+        assert (await ask(nodes["n2"], lambda client: list(client.preview_policy(preview))))[-1].ino == ino_of(created[1])
 
 
 async def test_leadership_is_handed_over_on_request(tmp_path):
@@ -172,12 +172,12 @@ async def test_all_nodes_have_the_digest_of_a_marker(tmp_path):
 # --- a single node --------------------------------------------------------------------------------------------------
 
 
-async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path):
+async def test_a_single_node_lists_itself_and_refuses_membership_changes(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         reply = await stub.Members(admin_pb2.MembersRequest())
-        (one,) = reply.members
-        assert (one.client, one.admin, one.reachable, one.lag) == (harness.listen, harness.admin, True, 0)
-        assert reply.leader == reply.name == one.name
+        (member,) = reply.members
+        assert (member.client, member.admin, member.reachable, member.lag) == (harness.listen, harness.admin, True, 0)
+        assert reply.leader == reply.name == member.name
         with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster init"):
             await stub.AddMember(learner())
         with pytest.raises(grpc.aio.AioRpcError, match="cannot take over"):
@@ -187,7 +187,7 @@ async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path)
         assert (digest.index, len(digest.chain)) == (index, 16)
 
 
-async def test_a_single_server_serves_at_once_at_any_address(tmp_path):
+async def test_a_single_server_restarted_at_a_new_address_serves_at_once(tmp_path):
     async with serving(tmp_path) as harness:
         assert not (await (await harness.peer()).create(b"old")).errno
     async with serving(tmp_path, volume=False, listen="127.0.0.2:0") as harness, harness.admin_stub() as stub:
@@ -217,7 +217,7 @@ async def test_a_single_server_refuses_calls_until_it_has_replayed_its_log(tmp_p
         assert reasons == ["starting"]
 
 
-async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
+async def test_digest_ranges_cover_all_keys_and_reveal_no_file_name(tmp_path, monkeypatch):
     monkeypatch.setattr(marks, "RANGE_KEYS", 3)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
@@ -233,7 +233,7 @@ async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
         assert not [reply for reply in replies if b"secret" in reply.end]
 
 
-async def test_a_single_node_gives_an_image_that_can_be_read(tmp_path):
+async def test_a_single_node_saves_a_readable_image(tmp_path):
     async with serving(tmp_path / "data") as harness, harness.admin_stub() as stub:
         pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()) if piece.data]
         applied = (await stub.Status(admin_pb2.StatusRequest())).index_applied
@@ -248,7 +248,7 @@ async def test_a_single_node_gives_an_image_that_can_be_read(tmp_path):
         assert sum(map(len, reader.chunks())) > 0
 
 
-async def test_one_image_is_saved_at_a_time_until_its_caller_leaves(tmp_path):
+async def test_save_image_is_busy_until_the_previous_caller_disconnects(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
         saving = asyncio.Event()
 
@@ -269,7 +269,7 @@ async def test_one_image_is_saved_at_a_time_until_its_caller_leaves(tmp_path):
         await until(is_free)
 
 
-async def test_the_renewal_after_one_step_of_a_repair_does_not_fail_a_slow_next_step(tmp_path, monkeypatch):
+async def test_renewing_the_leader_state_does_not_fail_a_slow_repair_step(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness:
         server, caller = harness.server, AsyncMock(identity="")
         first, second = (raft_pb2.Repair(changes=[{"key": keys.xattr(1, name), "value": b"x"}]) for name in (b"a", b"b"))

@@ -26,17 +26,17 @@ def refusal(**fields):
 
 
 @pytest.mark.parametrize("option", ["listen", "admin", "peer_listen"])
-def test_plaintext_stays_on_this_machine(option):
-    there = {option: "10.0.0.1:7000"}
-    said = refusal(**there)
-    assert f"--{option.removesuffix('_listen')} 10.0.0.1:7000" in said
-    assert "--insecure" in said
-    ServerConfig(DATA, **there, insecure=True).validate()
-    ServerConfig(DATA, **there, tls=TLS).validate()
+def test_plaintext_on_a_non_loopback_address_needs_insecure(option):
+    fields = {option: "10.0.0.1:7000"}
+    message = refusal(**fields)
+    assert f"--{option.removesuffix('_listen')} 10.0.0.1:7000" in message
+    assert "--insecure" in message
+    ServerConfig(DATA, **fields, insecure=True).validate()
+    ServerConfig(DATA, **fields, tls=TLS).validate()
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "message"),
     [
         ({"advertise_client": "host:0"}, "--advertise-client host:0"),
         ({"advertise_peer": "host"}, "--advertise-peer host"),
@@ -51,8 +51,8 @@ def test_plaintext_stays_on_this_machine(option):
         ({"reserve_bytes": -1}, "reserve_bytes"),
     ],
 )
-def test_what_cannot_work_is_named(fields, said):
-    assert said in refusal(**fields)
+def test_the_error_for_an_invalid_config_names_the_problem(fields, message):
+    assert message in refusal(**fields)
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "[::1]:7420", "localhost:1", "127.9.9.9:7420"])
@@ -60,20 +60,20 @@ def test_plaintext_is_allowed_on_loopback(listen):
     ServerConfig(DATA, listen=listen).validate()
 
 
-def test_certificates_come_in_threes():
+def test_the_three_tls_options_must_be_given_together():
     assert tls_files(None, None, None) is None
     assert tls_files("a", "b", "c") == TlsFiles("a", "b", "c")
     with pytest.raises(ServerError, match="missing: --tls-cert, --tls-key"):
         tls_files("a", None, None)
 
 
-def test_the_options_of_a_cluster_node():
+def test_the_options_of_a_cluster_node_are_parsed():
     argv = "--data /d --name n1 --peer 127.0.0.1:1 --tls-ca a --tls-cert b --tls-key c --advertise-peer h:2 --ready-fd 7"
     expected = ServerConfig(Path("/d"), name="n1", peer_listen="127.0.0.1:1", advertise_peer="h:2", tls=TlsFiles("a", "b", "c"))
     assert parse(argv.split()) == (expected, 7)
 
 
-def test_a_directory_and_its_options_belong_together(tmp_path):
+def test_the_cluster_options_must_match_the_data_directory(tmp_path):
     with pytest.raises(ServerError, match="keelfs cluster init"):
         replication_for(ServerConfig(tmp_path, peer_listen="127.0.0.1:0", name="n1"), None)
     join_cluster(RealDisk(), str(tmp_path), "1" * 32)

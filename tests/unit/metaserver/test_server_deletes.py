@@ -1,4 +1,4 @@
-"""delete_assignments.py: leases on the delete queue, with clocks of the test's."""
+"""delete_assignments.py: assigning slices of the delete queue to sessions, with fake clocks."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Queue:
         return Deletes(self, lambda: self.now_s, delay_s=delay_s)
 
     def pass_time(self, deletes, seconds):
-        """An entry a second, by a clock that is right."""
+        """Advance both clocks by `seconds`, with one log entry per second."""
         for _ in range(seconds):
             self.now_s += 1
             self.log_s += 1
@@ -56,7 +56,7 @@ def numbers(slices):
     return [slice_.slice for slice_ in slices]
 
 
-def test_only_old_slices_of_the_own_volume_are_given_out():
+def test_only_old_slices_of_the_sessions_volume_are_assigned_for_deletion():
     queue = Queue(
         pending_deletion(1), pending_deletion(2, volume=2), pending_deletion(3, at_s=1005.0), pending_deletion(4, at_s=1000.0)
     )
@@ -69,7 +69,7 @@ def test_only_old_slices_of_the_own_volume_are_given_out():
     assert numbers(deletes.assign(8, 1, 10)) == [3]
 
 
-def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
+def test_a_new_leader_waits_the_full_delay_before_it_assigns_deletions():
     queue = Queue(pending_deletion(1, at_s=0.0))
     deletes = queue.deletes()
     queue.now_s += 29.9
@@ -79,11 +79,11 @@ def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
 
 
 @pytest.mark.parametrize("jump_s", [3600.0, -3600.0])
-def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
+def test_a_clock_jump_does_not_shorten_the_delete_delay(jump_s):
     queue = Queue(pending_deletion(1, at_s=1000.0))
     deletes = queue.deletes()
     queue.pass_time(deletes, 5)
-    queue.log_s = max(queue.log_s, queue.log_s + jump_s)  # what writes.py makes of it
+    queue.log_s = max(queue.log_s, queue.log_s + jump_s)  # as in writes.py, the log's time never goes back
     queue.slices.append(pending_deletion(2, at_s=queue.log_s))
     deletes.announce(())
     queue.now_s += 24
@@ -105,7 +105,7 @@ def test_slices_that_a_mirror_may_still_read_are_not_assigned():
     assert numbers(deletes.assign(7, 1, 10)) == [2]
 
 
-def test_an_idle_log_holds_nothing_back_for_ever():
+def test_an_idle_log_does_not_delay_deletions_forever():
     queue = Queue(pending_deletion(1, at_s=1003.0))
     deletes = queue.deletes()
     queue.pass_time(deletes, 3)
@@ -114,7 +114,7 @@ def test_an_idle_log_holds_nothing_back_for_ever():
 
 
 @pytest.mark.full
-def test_the_memory_of_the_logs_progress_is_bounded():
+def test_tracking_the_logs_progress_takes_bounded_memory():
     queue = Queue()
     deletes = queue.deletes()
     tracemalloc.start()
@@ -157,24 +157,24 @@ def test_assignments_of_deleted_slices_are_dropped():
     assert deletes.assigned == 1
 
 
-def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
+def test_connected_sessions_are_notified_of_pending_deletions_in_turn():
     deletes = Queue(pending_deletion(1), pending_deletion(2)).deletes(delay_s=0)
 
     def session(number, volume=1, connected=True):
         return SimpleNamespace(id=number, volume=volume, is_stateless=False, stream=bare_stream() if connected else None)
 
     sessions = [session(1), session(2, connected=False), session(3), session(4, volume=2)]
-    told = []
+    notified = []
     for _ in range(3):
         deletes.announce(sessions)
-        for one in sessions:
-            if one.stream:
-                told += [(one.id, note.deletes_waiting.slices) for note in one.stream.frame.notifications]
-                one.stream.gather()
-    assert told == [(1, 2), (3, 2), (1, 2)]
+        for candidate in sessions:
+            if candidate.stream:
+                notified += [(candidate.id, note.deletes_waiting.slices) for note in candidate.stream.frame.notifications]
+                candidate.stream.gather()
+    assert notified == [(1, 2), (3, 2), (1, 2)]
 
 
-def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
+def test_a_volume_with_a_huge_delete_backlog_gets_enospc_and_starves_no_other():
     count = UNDELETED_FREE + SCAN_MAX
     queue = Queue(*map(pending_deletion, range(1, count)), pending_deletion(count + 1, volume=2))
     deletes = queue.deletes(delay_s=0)
@@ -187,7 +187,7 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     assert deletes.refusal(1, state) is None
 
 
-def test_an_identity_cannot_take_the_whole_queue(monkeypatch):
+def test_an_identity_cannot_take_the_whole_delete_queue(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.IDENTITY_ASSIGNED_MAX", 4)
     queue = Queue(*map(pending_deletion, range(1, 10)), pending_deletion(10, volume=2))
     deletes = queue.deletes()
@@ -198,7 +198,7 @@ def test_an_identity_cannot_take_the_whole_queue(monkeypatch):
 
 
 @pytest.mark.parametrize("count", [2 * SCAN_MAX, 8 * SCAN_MAX])
-def test_a_long_queue_is_read_once_however_many_slices_are_assigned_or_must_stay(count):
+def test_a_long_delete_queue_is_scanned_only_once(count):
     queue, read = Queue(*[pending_deletion(number, at_s=number % 2 * 1e6) for number in range(1, count + 1)]), []
     queue.to_delete = lambda after: (read.append(at) or queue.slices[at] for at in range(after, count))
     deletes = queue.deletes(delay_s=0)
@@ -206,7 +206,7 @@ def test_a_long_queue_is_read_once_however_many_slices_are_assigned_or_must_stay
     assert len(read) == count
 
 
-def test_more_sessions_are_told_of_a_larger_backlog():
+def test_more_sessions_are_notified_of_a_larger_delete_backlog():
     sessions = [SimpleNamespace(id=number, volume=1, is_stateless=False, stream=bare_stream()) for number in range(1, 9)]
     Queue(*map(pending_deletion, range(1, 1000))).deletes(delay_s=0).announce(sessions)
     assert [session.id for session in sessions if session.stream.frame.notifications] == [1, 2, 3, 4]
@@ -215,7 +215,7 @@ def test_more_sessions_are_told_of_a_larger_backlog():
 async def test_the_leader_deletes_a_backlog_in_parallel_batches(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.001)
     volume = SimpleNamespace(id=1, is_live=True, settings_json='{"data_access": "presigned"}')
-    monkeypatch.setattr(Deleter, "_waiting", lambda _: [volume])
+    monkeypatch.setattr(Deleter, "_volumes_with_deletions", lambda _: [volume])
     deletes, bench = Queue(*map(pending_deletion, range(1, 1025))).deletes(delay_s=0), Bench()
     deletes.announce(())
     stuck = SimpleNamespace(delete=lambda _: asyncio.Event().wait())

@@ -1,4 +1,4 @@
-"""A server on a disk that something else has filled, or its own changelog."""
+"""A server whose disk has been filled by another program, or by its own changelog."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def grow_changelog(site: Harness, records: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
-async def test_the_log_goes_on_without_a_free_byte(tmp_path: Path, kind: str) -> None:
+async def test_the_log_keeps_accepting_entries_on_a_full_disk(tmp_path: Path, kind: str) -> None:
     with small_disk(tmp_path / "disk", 40, kind) as disk:
         async with serving(disk / "data", reserve_bytes=MIB) as site:
             fill(disk, leave=0)
@@ -74,7 +74,7 @@ def no_space(_: LayeredStore) -> None:
 
 
 @pytest.mark.parametrize(("kind", "full"), [("ext4", "n1 n2 n3"), ("tmpfs", "n2 n3")])
-async def test_three_nodes_revoke_when_their_logs_have_used_their_shares(
+async def test_a_cluster_can_revoke_a_grant_when_its_logs_are_out_of_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, full: str
 ) -> None:
     with ExitStack() as stack:
@@ -90,12 +90,12 @@ async def test_three_nodes_revoke_when_their_logs_have_used_their_shares(
                     while leader.leads and await asyncio.wait_for(log_deletion(leader.harness, slices), 5):
                         pass
             tls = ClientTlsFiles.given(*(tmp_path / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
-            monkeypatch.setattr(grant, "asked", lambda *_: closing(AdminClient(nodes[0].admin, tls=tls)))
+            monkeypatch.setattr(grant, "cluster_client", lambda *_: closing(AdminClient(nodes[0].admin, tls=tls)))
             await asyncio.to_thread(grant.revoke, "eve", "keel://n1")
             await until(lambda: sum(not grant_table.of_name(node.server.store, "eve") for node in nodes) >= 2)
 
 
-async def test_a_server_revokes_and_starts_when_the_log_has_used_its_share(
+async def test_a_server_can_revoke_a_grant_and_restart_when_its_log_is_out_of_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
@@ -111,7 +111,7 @@ async def test_a_server_revokes_and_starts_when_the_log_has_used_its_share(
             assert not (await (await site.peer()).unlink(b"file")).errno
 
 
-async def test_the_changelog_gives_way_to_new_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_changelog_is_trimmed_to_make_room_for_new_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with small_disk(tmp_path / "disk", 40) as disk:
         async with serving(disk / "data", reserve_bytes=4 * MIB) as site:
             peer, writes = await site.peer(), site.server.leader_state.writes
@@ -123,7 +123,7 @@ async def test_the_changelog_gives_way_to_new_files(tmp_path: Path, monkeypatch:
             ino_of(await peer.create(b"file"))
 
 
-async def test_the_changelog_gives_way_to_the_log_although_the_state_has_unused_pages(
+async def test_the_changelog_is_trimmed_for_the_log_even_if_the_state_has_free_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(space, "room_bytes", lambda _: 1000 * MIB)
@@ -136,7 +136,7 @@ async def test_the_changelog_gives_way_to_the_log_although_the_state_has_unused_
             assert (await evidence.collect(site.server.resources, None, ())).changelog_cut_at
 
 
-async def test_a_changelog_file_that_did_not_fit_cuts_no_history_at_the_next_start(tmp_path: Path) -> None:
+async def test_a_changelog_file_that_did_not_fit_loses_no_history_at_the_next_start(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 40) as disk:
         async with serving(disk / "data", reserve_bytes=MIB) as site:
             await grow_changelog(site, 30)

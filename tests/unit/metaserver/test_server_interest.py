@@ -1,7 +1,7 @@
-"""Invariant L11: whoever may have cached what an entry changes is told, unless it made the change itself.
+"""Invariant L11: every stream that may have cached what an entry changes is notified, unless it made the change itself.
 
-The model keeps, for every stream, what it was shown and has not been told to forget. After each op, what is still there
-must be the truth.
+For each stream, the model caches everything that the stream has read until it is invalidated. After each operation, all cached
+values must match the state.
 """
 
 from __future__ import annotations
@@ -92,7 +92,9 @@ class Reader:
             self.attrs[entry.inode.ino] = entry.inode
 
     def keep_own(self, op, result):
-        """What a client learns from the answer to its own change: it forgets what is touched, and keeps what it is told."""
+        """Update the cache from the answer to the client's own change: drop the affected names, and keep the
+        returned inodes.
+        """
         for directory, name in named(op):
             self.entries.pop((directory, name), None)
         for inode in (result.inode, result.parent, result.parent2, result.other):
@@ -124,9 +126,9 @@ class Reader:
         self.stream.gather()
 
     def forget(self, ino, with_entries):
-        for gone in [ino, *(child for child, parent in self.parents.items() if with_entries and parent == ino)]:
-            self.attrs.pop(gone, None)
-            self.pages.pop(gone, None)
+        for dropped in [ino, *(child for child, parent in self.parents.items() if with_entries and parent == ino)]:
+            self.attrs.pop(dropped, None)
+            self.pages.pop(dropped, None)
         self.entries = {place: child for place, child in self.entries.items() if not (with_entries and place[0] == ino)}
 
     def check(self):
@@ -146,7 +148,10 @@ class Reader:
 
 
 def exists(store, ino):
-    """What is gone for good need not be forgotten: no name leads to it, and its number is never given again."""
+    """Return whether the inode exists.
+
+    A deleted inode needs no invalidation: no name resolves to it, and its number is never reused.
+    """
     try:
         reads.getattr(store, ino)
     except FsError:
@@ -189,7 +194,7 @@ class World:
         }[kind]()
 
 
-#: What every run begins with, so that short runs get far: two directories, a file in each, both read by one stream.
+#: The first steps of every run, so that short runs are useful: two directories and two files, which one stream reads.
 START = [
     ("mkdir", 1, 0, b"b", 0, b"a"),
     ("mkdir", 1, 0, b"c", 0, b"a"),
@@ -212,14 +217,14 @@ async def run(steps, watches_max, trash_days=0):
     for step in [*START, *steps]:
         bench.now_s += 1
         if len(step) == 4:
-            kind, who, at, name = step
+            kind, reader_index, at, name = step
             method = {"pages": "pages_of"}.get(kind, kind)
             with contextlib.suppress(FsError):
-                getattr(readers[who], method)(world.inodes[at % len(world.inodes)], name)
-            readers[who].take_notes()
+                getattr(readers[reader_index], method)(world.inodes[at % len(world.inodes)], name)
+            readers[reader_index].take_notes()
             continue
-        kind, who, *rest = step
-        author = readers[who]
+        kind, reader_index, *rest = step
+        author = readers[reader_index]
         op = world.op(kind, rest[0], rest[1], rest[2], rest[3])
         result = await bench.change(author.session, op)
         if result.errno:
@@ -232,7 +237,7 @@ async def run(steps, watches_max, trash_days=0):
             world.inodes.append(result.inode.ino)
         for directory, _ in result.arrivals:
             if directory.ino not in world.inodes:
-                world.inodes.append(directory.ino)  # somebody may look at the trash, too
+                world.inodes.append(directory.ino)  # later steps may read the trash too
         for reader in readers:
             reader.take_notes()
         for reader in readers:
@@ -287,11 +292,11 @@ def test_no_stream_keeps_stale_metadata_of_the_trash(budget: Budget) -> None:
         [("exchange", 1, 0, b"a", 1, b"a"), ("chmod", 1, 3, b"a", 0, b"a"), ("write", 1, 4, b"a", 0, b"a")],
     ],
 )
-async def test_cases_that_once_were_thought_through(steps):
+async def test_no_stream_keeps_stale_metadata_in_link_and_rename_edge_cases(steps):
     await run(steps, 1000)
 
 
-async def test_switching_the_trash_on_changes_the_root():
+async def test_enabling_the_trash_invalidates_the_root():
     bench = Bench()
     await bench.make_volume()
     world = World(bench, 10)
@@ -304,7 +309,7 @@ async def test_switching_the_trash_on_changes_the_root():
     assert not reader.attrs
 
 
-async def test_a_lone_stream_is_told_nothing_and_leaves_nothing():
+async def test_a_stream_is_not_notified_of_its_own_change_and_leaves_no_watches():
     bench = Bench()
     await bench.make_volume()
     world = World(bench, 10)
@@ -355,19 +360,19 @@ async def test_watches_of_a_stream_that_ended_do_not_pass_to_the_next():
     first, other = Reader(world, await bench.open_session()), Reader(world, await bench.open_session())
     first.readdir(bench.volume.root, b"")
     world.interest.leave(first.stream)
-    heir = Reader(world, await bench.open_session())
-    assert heir.stream.slot == first.stream.slot
+    successor = Reader(world, await bench.open_session())
+    assert successor.stream.slot == first.stream.slot
     await bench.change(other.session, world.op("create", 0, b"a", 0, b"a"))
-    assert not heir.stream.frame.notifications
+    assert not successor.stream.frame.notifications
 
 
-def test_a_frame_says_a_thing_once():
+def test_a_frame_contains_no_duplicate_invalidations():
     stream = bare_stream()
     for data in (False, False, True, False, True):
         stream.notify_inode(5, data)
     stream.notify_inode(6, True)
-    told = [(n.inval_inode.ino, n.inval_inode.data) for n in stream.frame.notifications]
-    assert told == [(5, False), (5, True), (6, True)]
+    sent = [(n.inval_inode.ino, n.inval_inode.data) for n in stream.frame.notifications]
+    assert sent == [(5, False), (5, True), (6, True)]
     stream.cut()
     stream.notify_inode(5, True)
     assert len(stream.frame.notifications) == 1

@@ -1,4 +1,4 @@
-"""Two servers and a log: who is served when, exactly once across a change of leader, and that nothing waits for ever."""
+"""Two servers on one log: which one serves clients, exactly-once changes across a failover, and timeouts without a quorum."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
 
 
-async def knock(harness, **attach):
-    """How an attach ends that is refused."""
+async def refused_attach(harness, **attach):
+    """Send an attach that must be refused, and return how its stream ends."""
     stranger = harness.stranger()
     await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=1, **attach)))
     return await stranger.ending()
 
 
-async def again(harness, peer, **fields):
-    """The session at another node."""
-    back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret, **fields)
-    back.seq = peer.seq
-    return back
+async def resume(harness, peer, **fields):
+    """Resume the session of `peer` at the node `harness`, and return the new peer."""
+    resumed = await harness.peer(session=peer.attached.session, secret=peer.attached.secret, **fields)
+    resumed.seq = peer.seq
+    return resumed
 
 
 async def test_a_read_that_waits_for_the_barrier_is_decoded_once_unless_it_is_long(tmp_path, monkeypatch):
@@ -50,22 +50,22 @@ async def test_a_read_that_waits_for_the_barrier_is_decoded_once_unless_it_is_lo
 # --- who is served --------------------------------------------------------------------------------------------------
 
 
-async def test_a_follower_refuses_and_says_who_leads(tmp_path):
+async def test_a_follower_refuses_an_attach_and_names_the_leader(tmp_path):
     async with cluster(tmp_path) as nodes:
-        told = await knock(nodes["n2"])
-        assert told[:2] == (End.UNAVAILABLE, "not-leader")
-        assert told[3] == nodes["n1"].listen
-        assert "'n1'" in told[2]
+        ending = await refused_attach(nodes["n2"])
+        assert ending[:2] == (End.UNAVAILABLE, "not-leader")
+        assert ending[3] == nodes["n1"].listen
+        assert "'n1'" in ending[2]
 
 
-async def test_without_a_leader_the_hint_is_empty(tmp_path):
+async def test_without_a_leader_a_refused_attach_has_no_leader_hint(tmp_path):
     async with cluster(tmp_path, leader=None) as nodes:
-        told = await knock(nodes["n1"])
-        assert told[:2] == (End.UNAVAILABLE, "not-leader")
-        assert not told[3]
+        ending = await refused_attach(nodes["n1"])
+        assert ending[:2] == (End.UNAVAILABLE, "not-leader")
+        assert not ending[3]
 
 
-async def test_attached_and_notifications_tell_where_the_nodes_are(tmp_path):
+async def test_clients_learn_the_node_addresses_on_attach_and_on_changes(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         assert list(peer.attached.addresses) == [nodes["n1"].listen, nodes["n2"].listen]
@@ -78,12 +78,13 @@ async def test_attached_and_notifications_tell_where_the_nodes_are(tmp_path):
 
 
 @pytest.mark.full
-async def test_health_says_who_serves_clients(tmp_path):
+async def test_health_checks_report_which_node_serves_clients(tmp_path):
     async def serving(harness):
         async with grpc.aio.insecure_channel(harness.admin) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
             replies = [
-                await stub.Check(health_pb2.HealthCheckRequest(service=one)) for one in ("", META_SERVICE, ADMIN_SERVICE)
+                await stub.Check(health_pb2.HealthCheckRequest(service=service))
+                for service in ("", META_SERVICE, ADMIN_SERVICE)
             ]
         return [reply.status == health_pb2.HealthCheckResponse.SERVING for reply in replies]
 
@@ -93,39 +94,39 @@ async def test_health_says_who_serves_clients(tmp_path):
             nodes.log.lead(leader)
             for name, expected in ((leader, [True, True, True]), (other, [False, True, True])):
                 deadline = asyncio.get_running_loop().time() + 60
-                while (told := await serving(nodes[name])) != expected:
-                    assert asyncio.get_running_loop().time() < deadline, told
+                while (statuses := await serving(nodes[name])) != expected:
+                    assert asyncio.get_running_loop().time() < deadline, statuses
 
 
 # --- across a change of leader --------------------------------------------------------------------------------------
 
 
-async def test_streams_of_a_leader_that_was_end_and_the_session_goes_on(tmp_path):
+async def test_a_deposed_leader_closes_its_streams_and_sessions_resume_at_the_new_one(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         ino = ino_of(await peer.create(b"f"))
         nodes.log.lead("n2")
         assert (await peer.ending())[:2] == (End.UNAVAILABLE, "not-leader")
-        back = await again(nodes["n2"], peer, open_inodes=[ino])
-        assert back.attached.resumed
-        assert ino_of(await back.lookup(b"f")) == ino
-        assert not (await back.create(b"g")).errno
+        resumed = await resume(nodes["n2"], peer, open_inodes=[ino])
+        assert resumed.attached.resumed
+        assert ino_of(await resumed.lookup(b"f")) == ino
+        assert not (await resumed.create(b"g")).errno
         assert len(nodes.digests) == 1
 
 
-async def test_a_resent_change_has_its_first_result(tmp_path):
+async def test_a_change_resent_to_a_new_leader_gets_its_first_result(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         create = meta_pb2.Create(parent=peer.root, name=b"f", mode=0o644, exclusive=True)
         first = await peer.change(create=create)
         nodes.log.lead("n2")
-        back = await again(nodes["n2"], peer)
-        assert ino_of(await back.change(seq=peer.seq, create=create)) == ino_of(first)
+        resumed = await resume(nodes["n2"], peer)
+        assert ino_of(await resumed.change(seq=peer.seq, create=create)) == ino_of(first)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("keep", [True, False])
-async def test_an_op_of_unknown_fate_ends_the_stream_and_happens_once(tmp_path, keep):
+async def test_a_change_with_an_unknown_outcome_ends_the_stream_and_is_applied_once(tmp_path, keep):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         nodes.log.quorum = False
@@ -137,10 +138,10 @@ async def test_an_op_of_unknown_fate_ends_the_stream_and_happens_once(tmp_path, 
         nodes.log.lead("n2", keep=keep)
         assert (await peer.ending())[:2] == (End.UNAVAILABLE, "not-leader")
         assert not peer.order, "it was answered"
-        back = await again(nodes["n2"], peer)
-        made = await back.change(seq=1, create=create)
-        assert ino_of(await back.lookup(b"f")) == ino_of(made)
-        page = await back.read(readdir=meta_pb2.ReadDir(ino=back.root))
+        resumed = await resume(nodes["n2"], peer)
+        created = await resumed.change(seq=1, create=create)
+        assert ino_of(await resumed.lookup(b"f")) == ino_of(created)
+        page = await resumed.read(readdir=meta_pb2.ReadDir(ino=resumed.root))
         assert [entry.name for entry in page.entries] == [b"f"]
 
 
@@ -153,29 +154,29 @@ async def test_a_node_that_leads_again_applies_the_entries_of_its_log(tmp_path):
         await until(lambda: nodes.log.pending)
         nodes.log.quorum = True
         nodes.log.lead("n1", keep=True)
-        back = await again(nodes["n1"], peer)
-        assert not (await back.change(seq=1, create=create)).errno
+        resumed = await resume(nodes["n1"], peer)
+        assert not (await resumed.change(seq=1, create=create)).errno
 
 
 @pytest.mark.full
-async def test_quick_changes_of_role_leave_one_working_leadership(tmp_path):
+async def test_rapid_leader_changes_leave_exactly_one_leader_state(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         ino = ino_of(await peer.create(b"f"))
-        past = []
+        old_states = []
         for _ in range(6):
-            past.append(weakref.ref(nodes.leader_state("n1")))
+            old_states.append(weakref.ref(nodes.leader_state("n1")))
             nodes.log.lead("n2")
             nodes.log.lead("n1")
-        assert len({id(one()) for one in past}) == 6
+        assert len({id(ref()) for ref in old_states}) == 6
         assert (await peer.ending())[:2] == (End.UNAVAILABLE, "not-leader")
-        back = await again(nodes["n1"], peer, open_inodes=[ino])
-        assert not (await back.create(b"g")).errno
-        await until(lambda: all(one().is_stopped for one in past))
+        resumed = await resume(nodes["n1"], peer, open_inodes=[ino])
+        assert not (await resumed.create(b"g")).errno
+        await until(lambda: all(ref().is_stopped for ref in old_states))
         nodes.log.lead("n2")
         assert not nodes.node("n1").state.observers
         gc.collect()
-        assert not any(one() for one in past), "stopped leaderships are still in memory"
+        assert not any(ref() for ref in old_states), "stopped leaderships are still in memory"
 
 
 async def test_a_leader_logs_further_entries_while_the_first_waits_for_its_majority(tmp_path):
@@ -191,7 +192,7 @@ async def test_a_leader_logs_further_entries_while_the_first_waits_for_its_major
         assert len({ino_of(answer) for answer in await asyncio.gather(*creates)}) == 4
 
 
-async def test_an_attach_that_waits_while_leadership_goes_is_refused(tmp_path):
+async def test_a_pending_attach_is_refused_when_the_node_loses_leadership(tmp_path):
     async with cluster(tmp_path) as nodes:
         nodes.log.quorum = False
         stranger = nodes["n1"].stranger()
@@ -211,22 +212,22 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
         nodes.log.lead("n2")
         leader_state = nodes.leader_state("n2")
         assert {session.id for session in leader_state.sessions} == {first.attached.session, second.attached.session}
-        back = await again(nodes["n2"], first, open_inodes=[ino])
-        assert not (await back.unlink(b"f")).errno
+        resumed = await resume(nodes["n2"], first, open_inodes=[ino])
+        assert not (await resumed.unlink(b"f")).errno
         assert leader_state.background.orphans.count == 1
-        assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        assert not (await resumed.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         async with asyncio.timeout(60):
-            while len(leader_state.sessions) == 2:  # the second one never comes back
-                await back.send(meta_pb2.ClientFrame())
+            while len(leader_state.sessions) == 2:  # the second session never resumes
+                await resumed.send(meta_pb2.ClientFrame())
                 await let_pass_async(0.02, "between pings")
-        assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno  # held
-        await back.send(meta_pb2.ClientFrame(released=[ino]))
+        assert not (await resumed.read(getattr=meta_pb2.GetAttr(ino=ino))).errno  # the file is still open
+        await resumed.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: leader_state.background.orphans.count == 0)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("leader", ["n1", "n2"])
-async def test_an_attach_that_its_client_has_given_up_frees_no_open_file(tmp_path, leader):
+async def test_a_stale_abandoned_attach_frees_no_open_file(tmp_path, leader):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         ino = ino_of(await peer.create(b"f"))
@@ -234,11 +235,11 @@ async def test_an_attach_that_its_client_has_given_up_frees_no_open_file(tmp_pat
         if leader != "n1":
             nodes.log.lead(leader)
         state = nodes.leader_state(leader)
-        await again(nodes[leader], peer, process=1, search=1)  # from before the file was opened
+        await resume(nodes[leader], peer, process=1, search=1)  # from before the file was opened
         await let_pass_async(0.5, "the leader would delete the file")
-        back = await again(nodes[leader], peer, process=1, search=2, open_inodes=[ino])
-        assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
-        last = await again(nodes[leader], peer, process=1, search=3)
+        resumed = await resume(nodes[leader], peer, process=1, search=2, open_inodes=[ino])
+        assert not (await resumed.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        last = await resume(nodes[leader], peer, process=1, search=3)
         await last.send(meta_pb2.ClientFrame())
         await until(lambda: state.background.orphans.count == 0)
 
@@ -249,8 +250,8 @@ async def test_a_session_that_was_closed_by_the_old_leader_is_not_known_to_the_n
         await peer.send(meta_pb2.ClientFrame(detach=True))
         assert (await peer.ending())[0] == End.OK
         nodes.log.lead("n2")
-        told = await knock(nodes["n2"], session=peer.attached.session, secret=peer.attached.secret)
-        assert told[:2] == (End.NOT_FOUND, "no-session")
+        ending = await refused_attach(nodes["n2"], session=peer.attached.session, secret=peer.attached.secret)
+        assert ending[:2] == (End.NOT_FOUND, "no-session")
 
 
 async def test_late_callbacks_of_an_old_leadership_do_not_touch_the_new_one(tmp_path):
@@ -262,14 +263,14 @@ async def test_late_callbacks_of_an_old_leadership_do_not_touch_the_new_one(tmp_
         nodes.log.lead("n2")
         nodes.log.lead("n1")
         new = nodes.leader_state("n1")
-        back = await again(nodes["n1"], peer)
-        request = meta_pb2.Request(id=1, getattr=meta_pb2.GetAttr(ino=back.root)).SerializeToString()
+        resumed = await resume(nodes["n1"], peer)
+        request = meta_pb2.Request(id=1, getattr=meta_pb2.GetAttr(ino=resumed.root)).SerializeToString()
         old.stream_handler.take(session, stream, meta_pb2.ClientFrame(requests=[request]).SerializeToString())
         old.stream_handler.leave(session, stream)
         old.tables.streams.close(stream.ending)
         assert new.sessions.get(session.id).stream is not None
         assert len(new.tables.streams) == 1
-        assert not (await back.create(b"f")).errno
+        assert not (await resumed.create(b"f")).errno
 
 
 # --- reads ----------------------------------------------------------------------------------------------------------
@@ -293,7 +294,7 @@ async def test_a_read_after_an_answered_change_sees_it(tmp_path):
             assert ino_of(await peer.lookup(b"f%d" % number)) == ino
 
 
-async def test_an_open_that_waits_when_its_stream_goes_holds_nothing(tmp_path):
+async def test_a_pending_open_of_a_closed_stream_does_not_keep_the_file_open(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         ino = ino_of(await peer.create(b"f"))
@@ -309,7 +310,7 @@ async def test_an_open_that_waits_when_its_stream_goes_holds_nothing(tmp_path):
         assert not leader_state.tables.open_files.held(ino)
 
 
-# --- nothing waits for ever -----------------------------------------------------------------------------------------
+# --- nothing waits forever -----------------------------------------------------------------------------------------
 
 
 async def test_reads_without_a_majority_end_the_stream_in_time(tmp_path):
@@ -318,10 +319,10 @@ async def test_reads_without_a_majority_end_the_stream_in_time(tmp_path):
         nodes.log.quorum = False
         await peer.send_requests(meta_pb2.Request(id=1, getattr=meta_pb2.GetAttr(ino=peer.root)))
         assert (await peer.ending())[:2] == (End.UNAVAILABLE, "no-quorum")
-        told = await knock(nodes["n1"])
-        assert told[:2] == (End.UNAVAILABLE, "no-quorum")
+        ending = await refused_attach(nodes["n1"])
+        assert ending[:2] == (End.UNAVAILABLE, "no-quorum")
         nodes.log.heal()
-        assert not (await (await again(nodes["n1"], peer)).create(b"f")).errno
+        assert not (await (await resume(nodes["n1"], peer)).create(b"f")).errno
 
 
 async def test_changes_without_a_majority_end_the_stream_in_time_and_happen_once(tmp_path):
@@ -333,15 +334,15 @@ async def test_changes_without_a_majority_end_the_stream_in_time_and_happen_once
         assert (await peer.ending())[:2] == (End.UNAVAILABLE, "no-quorum")
         assert not peer.order, "it was answered"
         nodes.log.heal()
-        back = await again(nodes["n1"], peer)
-        ino = ino_of(await back.lookup(b"f"))
-        assert ino_of(await back.change(seq=1, create=create)) == ino
-        # The table followed the entry although nobody waited for it.
+        resumed = await resume(nodes["n1"], peer)
+        ino = ino_of(await resumed.lookup(b"f"))
+        assert ino_of(await resumed.change(seq=1, create=create)) == ino
+        # The table of open files observed the entry, although no caller was waiting for it.
         assert nodes.leader_state("n1").tables.open_files.held(ino)
 
 
 @pytest.mark.full
-async def test_a_session_whose_opener_gave_up_is_in_the_table_and_expires(tmp_path):
+async def test_a_session_whose_open_was_cancelled_is_tracked_and_expires(tmp_path):
     async with cluster(tmp_path, wait_max_s=1.0, session_ttl_s=3.0) as nodes:
         leader_state = nodes.leader_state("n1")
         stranger = nodes["n1"].stranger()
@@ -359,7 +360,7 @@ async def test_a_session_whose_opener_gave_up_is_in_the_table_and_expires(tmp_pa
         await other.close()
 
 
-async def test_admin_calls_without_a_majority_end_in_time(tmp_path):
+async def test_admin_calls_without_a_majority_time_out(tmp_path):
     async with cluster(tmp_path, wait_max_s=1.0) as nodes, nodes["n1"].admin_stub() as stub:
         nodes.log.quorum = False
         for call in (stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol")), nodes["n1"].make_volume("other")):
@@ -369,7 +370,7 @@ async def test_admin_calls_without_a_majority_end_in_time(tmp_path):
             assert dict(tuple(caught.value.trailing_metadata()))["keelfs-reason"] == "no-quorum"
 
 
-# --- the end --------------------------------------------------------------------------------------------------------
+# --- shutdown --------------------------------------------------------------------------------------------------------
 
 
 async def test_a_leader_that_stops_hands_over_first(tmp_path):
@@ -380,8 +381,8 @@ async def test_a_leader_that_stops_hands_over_first(tmp_path):
         assert nodes.log.leader == "n2"
         code, reason, *_ = await peer.ending()
         assert (code, reason) == (End.UNAVAILABLE, "not-leader")
-        back = await again(nodes["n2"], peer)
-        assert not (await back.create(b"f")).errno
+        resumed = await resume(nodes["n2"], peer)
+        assert not (await resumed.create(b"f")).errno
 
 
 async def test_a_leader_stops_even_if_no_other_node_takes_over(tmp_path):

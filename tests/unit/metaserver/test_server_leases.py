@@ -43,91 +43,91 @@ async def test_only_a_client_that_asks_for_leases_gets_one(tmp_path: Path) -> No
             assert leased == expected, attach
 
 
-async def test_what_a_mount_made_under_a_lease_is_leased_without_a_message(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        request = pb.Request(seq=50, at_ns=1, mkdir=pb.MkDir(parent=one.leased, name=b"below", mode=0o755))
-        (made,) = await one.mine.ask([request])
-        assert not made.errno
-        assert not made.HasField("lease")
-        assert one.table.holds(one.mine.attached.session, ino_of(made))
+async def test_a_directory_created_under_a_lease_is_leased_implicitly(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        request = pb.Request(seq=50, at_ns=1, mkdir=pb.MkDir(parent=site.leased, name=b"below", mode=0o755))
+        (created,) = await site.mine.ask([request])
+        assert not created.errno
+        assert not created.HasField("lease")
+        assert site.table.holds(site.mine.attached.session, ino_of(created))
 
 
 async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
+    async with scene(tmp_path) as site:
         value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
-        wanted = pb.SetXattr(ino=one.other, name=acl_text.DEFAULT.encode(), value=value)
-        assert not (await one.theirs.change(setxattr=wanted)).errno
-        assert (await one.mine.mkdir(b"heir", one.other))[1] is True
+        request = pb.SetXattr(ino=site.other, name=acl_text.DEFAULT.encode(), value=value)
+        assert not (await site.theirs.change(setxattr=request)).errno
+        assert (await site.mine.mkdir(b"heir", site.other))[1] is True
 
 
 async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        async with one.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_USER, number=1000)
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, inodes=100))
-        assert EVERYTHING in one.mine.recalled
-        await one.harness.make_volume("small", capacity_inodes=1000)
-        limited = await mount(one.harness, volume="small")
+    async with scene(tmp_path) as site:
+        async with site.harness.admin_stub() as stub:
+            account = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_USER, number=1000)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, inodes=100))
+        assert EVERYTHING in site.mine.recalled
+        await site.harness.make_volume("small", capacity_inodes=1000)
+        limited = await mount(site.harness, volume="small")
         assert (await limited.mkdir(b"d"))[1] is False
 
 
 async def test_a_nearly_full_disk_grants_no_leases(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        writes = one.harness.server.leader_state.writes
-        request = pb.MkDir(parent=one.mine.root, name=b"d", mode=0o755)
+    async with scene(tmp_path) as site:
+        writes = site.harness.server.leader_state.writes
+        request = pb.MkDir(parent=site.mine.root, name=b"d", mode=0o755)
         writes.set_space_short("a test says so")
-        assert (await one.mine.change(mkdir=request)).errno == errno.ENOSPC
+        assert (await site.mine.change(mkdir=request)).errno == errno.ENOSPC
         writes.set_space_short(None)
-        assert (await one.mine.mkdir(b"d"))[1] is True
+        assert (await site.mine.mkdir(b"d"))[1] is True
 
 
-async def test_a_nearly_full_disk_recalls_leases_and_accepts_what_a_mount_has_answered_for(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        leader_state = one.harness.server.leader_state
-        one.mine.frozen = True
+async def test_a_nearly_full_disk_recalls_leases_and_still_accepts_their_journals(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        leader_state = site.harness.server.leader_state
+        site.mine.frozen = True
         leader_state.space_short("a test says so")
-        await one.mine.until(lambda: one.mine.recalled == [EVERYTHING])
-        late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
-        assert not (await one.mine.change(create=late, at_ns=1)).errno
-        assert (await one.mine.create(b"new", one.leased)).errno == errno.ENOSPC
+        await site.mine.until(lambda: site.mine.recalled == [EVERYTHING])
+        late = pb.Create(parent=site.leased, name=b"late", mode=0o644)
+        assert not (await site.mine.change(create=late, at_ns=1)).errno
+        assert (await site.mine.create(b"new", site.leased)).errno == errno.ENOSPC
 
 
-async def test_a_mount_of_a_subdirectory_waits_until_it_is_returned(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        inside = await mount(one.harness, subdir=b"leased")
-        assert inside.root == one.leased
-        assert one.mine.recalled == [one.leased]
+async def test_mounting_a_leased_subdirectory_recalls_its_lease(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        inside = await mount(site.harness, subdir=b"leased")
+        assert inside.root == site.leased
+        assert site.mine.recalled == [site.leased]
 
 
-async def test_a_survey_that_ends_while_a_limit_is_set_allows_no_lease(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        leader_state, volume = one.harness.server.leader_state, one.mine.attached.volume_id
+async def test_a_limit_survey_does_not_lift_the_suspension_of_leases(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        leader_state, volume = site.harness.server.leader_state, site.mine.attached.volume_id
         async with leader_state.leasing.suspended(volume):
             await leader_state.limit_survey.look()
-            assert (await one.mine.mkdir(b"meanwhile"))[1] is False
-        assert (await one.mine.mkdir(b"later"))[1] is True
+            assert (await site.mine.mkdir(b"meanwhile"))[1] is False
+        assert (await site.mine.mkdir(b"later"))[1] is True
 
 
-async def test_a_mkdir_that_is_sent_again_does_not_lease_what_others_have_seen(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        again = {"seq": one.mine.seq - 1}
-        await one.theirs.lookup(b"leased")
-        assert (await one.mine.mkdir(b"leased", **again)) == (one.leased, False)
-        assert not len(one.table)
+async def test_a_resent_mkdir_does_not_lease_a_directory_that_others_have_seen(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        again = {"seq": site.mine.seq - 1}
+        await site.theirs.lookup(b"leased")
+        assert (await site.mine.mkdir(b"leased", **again)) == (site.leased, False)
+        assert not len(site.table)
 
 
-async def test_a_directory_that_another_mount_uses_before_the_mkdir_is_answered_is_not_leased(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        one.theirs.frozen = True  # has the root in its cache, so the answer waits for it
-        await one.theirs.read(readdir=pb.ReadDir(ino=one.theirs.root, attrs=True))
-        third = await mount(one.harness)
-        one.mine.frozen = True
-        making = asyncio.create_task(one.mine.mkdir(b"new"))
-        await until(lambda: len(one.table) == 2)
-        found = await third.lookup(b"new")
-        await one.theirs.send(pb.ClientFrame(acknowledged=1000))
-        assert await making == (ino_of(found), False)
-        assert not one.mine.recalled
+async def test_a_new_directory_is_not_leased_if_another_mount_uses_it_first(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        site.theirs.frozen = True  # has the root in its cache, so the answer waits for it
+        await site.theirs.read(readdir=pb.ReadDir(ino=site.theirs.root, attrs=True))
+        third = await mount(site.harness)
+        site.mine.frozen = True
+        creating = asyncio.create_task(site.mine.mkdir(b"new"))
+        await until(lambda: len(site.table) == 2)
+        lookup = await third.lookup(b"new")
+        await site.theirs.send(pb.ClientFrame(acknowledged=1000))
+        assert await creating == (ino_of(lookup), False)
+        assert not site.mine.recalled
 
 
 # --- recalling --------------------------------------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ MUST_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "set_flags": lambda s: {"set_flags": pb.SetFlags(ino=s.leased, flags=0x40)},
     "clone": lambda s: {"clone": pb.Clone(ino=s.leased, parent=s.theirs.root, name=b"copy", cred=USER)},
 }
-MUST_NOT: dict[str, Callable[[Scene], dict[str, Any]]] = {
+MUST_NOT_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "getattr of the parent": lambda s: {"getattr": pb.GetAttr(ino=s.theirs.root)},
     "lookup of another": lambda s: {"lookup": pb.Lookup(parent=s.theirs.root, name=b"other")},
     "lookup of nothing": lambda s: {"lookup": pb.Lookup(parent=s.theirs.root, name=b"nothing")},
@@ -172,8 +172,8 @@ MUST_NOT: dict[str, Callable[[Scene], dict[str, Any]]] = {
 
 @pytest.fixture
 async def held(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path) as made:
-        yield made
+    async with scene(tmp_path) as prepared:
+        yield prepared
 
 
 async def ask(peer: Mount, operation: dict[str, Any]) -> pb.Response:
@@ -183,31 +183,35 @@ async def ask(peer: Mount, operation: dict[str, Any]) -> pb.Response:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("what", MUST_RECALL)
-async def test_a_request_that_reaches_the_directory_waits_until_it_is_returned(held: Scene, what: str) -> None:
+@pytest.mark.parametrize("case", MUST_RECALL)
+async def test_a_request_for_a_leased_directory_waits_until_the_lease_is_returned(held: Scene, case: str) -> None:
     held.mine.frozen = True
-    asking = asyncio.create_task(ask(held.theirs, MUST_RECALL[what](held)))
+    pending = asyncio.create_task(ask(held.theirs, MUST_RECALL[case](held)))
     await held.mine.until(lambda: held.mine.recalled == [held.leased])
-    await held.theirs.read(getattr=pb.GetAttr(ino=held.other))  # goes past it
-    assert not asking.done()
+    await held.theirs.read(getattr=pb.GetAttr(ino=held.other))  # overtakes the waiting request
+    assert not pending.done()
     await held.mine.send(pb.ClientFrame(acknowledged=1000, returned=[held.leased]))
     held.mine.frozen = False
-    await asking
+    await pending
     assert not len(held.table)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("what", MUST_NOT)
-async def test_a_request_beside_the_directory_recalls_nothing(held: Scene, what: str) -> None:
-    await ask(held.theirs, MUST_NOT[what](held))
+@pytest.mark.parametrize("case", MUST_NOT_RECALL)
+async def test_a_request_outside_a_leased_directory_recalls_nothing(held: Scene, case: str) -> None:
+    await ask(held.theirs, MUST_NOT_RECALL[case](held))
     assert len(held.table) == 1
     assert not held.mine.recalled
 
 
-async def test_a_listing_leaves_out_the_attributes_of_what_others_hold(held: Scene) -> None:
-    for peer, known in ((held.theirs, False), (held.mine, True)):
+async def test_a_listing_omits_the_attributes_of_directories_leased_to_others(held: Scene) -> None:
+    for peer, has_attr in ((held.theirs, False), (held.mine, True)):
         listed = await peer.read(readdir=pb.ReadDir(ino=peer.root, attrs=True))
-        assert {one.name: bool(one.attr) for one in listed.entries} == {b"other": True, b"file": True, b"leased": known}
+        assert {entry.name: bool(entry.attr) for entry in listed.entries} == {
+            b"other": True,
+            b"file": True,
+            b"leased": has_attr,
+        }
     assert not held.mine.recalled
 
 
@@ -231,9 +235,9 @@ async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Sc
     assert (await held.mine.create(b"later")).errno == errno.EROFS
 
 
-async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
-    for what in MUST_RECALL.values():
-        if "clone" not in (operation := what(held)):
+async def test_the_leaseholders_own_requests_recall_nothing(held: Scene) -> None:
+    for make_request in MUST_RECALL.values():
+        if "clone" not in (operation := make_request(held)):
             await ask(held.mine, operation)
     assert not held.mine.recalled
 
@@ -243,7 +247,7 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 
 @pytest.fixture
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A fifth of a second, and not five."""
+    """Shorten the lease period from 5 s to 0.2 s."""
     for module in ("leader.leasing", "lease.table", "serving.session_streams"):
         monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
 
@@ -262,48 +266,51 @@ async def test_a_holder_that_does_not_answer_delays_others_once(short_lease: Non
 
 
 async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, list[pb.Request]]:
-    """The holder has changed its file and made another one, but has expired. It is back after another mount's request."""
+    """Expire the holder's session, apply another mount's request `meanwhile`, and wake the session.
+
+    Return the holder's new stream, and its two late changes, which are not sent yet: a chmod of its file and a create.
+    """
     attached, at_ns = held.mine.attached, time.time_ns()
     await held.mine.close()
     sessions = held.harness.server.leader_state.sessions
     await sessions.close(sessions.get(attached.session), expired=True)
     assert not (await ask(held.theirs, meanwhile)).errno
-    back = held.harness.stranger(Mount)
-    back.frozen = True
-    await back.attach(wakes=True, session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+    resumed = held.harness.stranger(Mount)
+    resumed.frozen = True
+    await resumed.attach(wakes=True, session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
     chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
     chmod.expected_values = b"%x" % 0o100644
-    return back, [
+    return resumed, [
         chmod,
         pb.Request(seq=101, after=100, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644)),
     ]
 
 
-@pytest.mark.parametrize("what", ["getattr below it", "create"])
-async def test_late_changes_count_if_they_overwrite_nothing(short_lease: None, held: Scene, what: str) -> None:
-    back, late = await late_changes(held, MUST_RECALL[what](held))
-    await back.send_requests(*late)
+@pytest.mark.parametrize("case", ["getattr below it", "create"])
+async def test_late_changes_are_applied_if_they_overwrite_nothing(short_lease: None, held: Scene, case: str) -> None:
+    resumed, late = await late_changes(held, MUST_RECALL[case](held))
+    await resumed.send_requests(*late)
     await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
 
 
-@pytest.mark.parametrize("what", ["chmod", "unlink"])
-async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease: None, held: Scene, what: str) -> None:
+@pytest.mark.parametrize("case", ["chmod", "unlink"])
+async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease: None, held: Scene, case: str) -> None:
     """Invariant L4. The change after it is not applied either."""
     chmod, unlink = pb.SetAttr(ino=held.below, valid=1, mode=0o640), pb.Unlink(parent=held.leased, name=b"a file")
     await held.theirs.read(open=pb.Open(ino=held.below))  # so that the removed file is not freed
-    back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
-    assert [one.errno for one in await back.ask(late)] == [errno.EIO, errno.ECANCELED]
+    resumed, late = await late_changes(held, {"setattr": chmod} if case == "chmod" else {"unlink": unlink})
+    assert [answer.errno for answer in await resumed.ask(late)] == [errno.EIO, errno.ECANCELED]
     assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
 
 
 @pytest.mark.parametrize(("new_owner", "code", "mode"), [(0, 0, 0o600), (7, errno.EPERM, 0o644)])
-async def test_a_late_chmod_needs_the_owner_that_the_mount_has_checked(
+async def test_a_late_chmod_is_refused_if_the_owner_has_changed(
     short_lease: None, held: Scene, new_owner: int, code: int, mode: int
 ) -> None:
-    """Otherwise a former owner could open a file to everybody after it was given away."""
-    back, (chmod, _) = await late_changes(held, {"setattr": pb.SetAttr(ino=held.below, valid=FATTR_UID, uid=new_owner)})
+    """Otherwise a former owner could make a file world-accessible after its chown."""
+    resumed, (chmod, _) = await late_changes(held, {"setattr": pb.SetAttr(ino=held.below, valid=FATTR_UID, uid=new_owner)})
     chmod.setattr.checked.uid = 0
-    assert [one.errno for one in await back.ask([chmod])] == [code]
+    assert [answer.errno for answer in await resumed.ask([chmod])] == [code]
     assert reads.getattr(held.harness.server.store, held.below).mode & 0o777 == mode
 
 
@@ -312,22 +319,22 @@ async def test_nothing_is_applied_after_a_journaled_change_that_fails(held: Scen
     await held.mine.create(b"x", held.leased)
     link = pb.Request(seq=100, at_ns=1, link=pb.Link(ino=held.below, parent=held.leased, name=b"x"))
     unlink = pb.Request(seq=101, after=100, at_ns=1, unlink=pb.Unlink(parent=held.leased, name=b"a file"))
-    assert [one.errno for one in await held.mine.ask([link, unlink])] == [errno.EEXIST, errno.ECANCELED]
+    assert [answer.errno for answer in await held.mine.ask([link, unlink])] == [errno.EEXIST, errno.ECANCELED]
     assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
 
 
 async def test_a_late_change_does_not_hide_a_conflict_from_the_next_one(short_lease: None, held: Scene) -> None:
-    back, (chmod, create) = await late_changes(held, MUST_RECALL["setattr"](held))
+    resumed, (chmod, create) = await late_changes(held, MUST_RECALL["setattr"](held))
     create.after = 0
-    await back.send_requests(create)
+    await resumed.send_requests(create)
     await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
     chmod.setattr.ino = held.leased
     chmod.expected_values = b"%x" % 0o40711
-    assert (await back.ask([chmod]))[0].errno == errno.EIO
+    assert (await resumed.ask([chmod]))[0].errno == errno.EIO
 
 
 def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
-    """The leader gets these requests before it applies any of them."""
+    """Deliver these requests to the leader before it applies any of them."""
     leader = harness.server.leader_state
     for peer, request in sent:
         session = leader.sessions.get(peer.attached.session)
@@ -337,15 +344,15 @@ def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
 
 
 async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
-    back, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
+    resumed, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
     newer = pb.Request(seq=100, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o640))
-    in_one_turn(held.harness, (held.theirs, newer), (back, chmod))
+    in_one_turn(held.harness, (held.theirs, newer), (resumed, chmod))
     await until(lambda: reads.getattr(held.harness.server.store, held.below).mode == 0o100640)
-    assert (await back.ask([chmod]))[0].errno == errno.EIO
+    assert (await resumed.ask([chmod]))[0].errno == errno.EIO
 
 
 def commit(ino: int, seq: int, size: int, seen: int = 0) -> pb.Request:
-    """It overwrites the first `size` bytes. With `seen`, they were written before the session expired."""
+    """Return a commit that overwrites the first `size` bytes. With `seen`, they were written before the session expired."""
     return pb.Request(seq=seq, seen=seen, commit_slices=pb.CommitSlices(ino=ino, slices=[pb.NewSlice(len=size)]))
 
 
@@ -359,36 +366,36 @@ async def shared_file(held: Scene) -> tuple[int, int]:
 async def test_a_late_commit_does_not_hide_a_write_that_arrives_right_after_it(held: Scene, between: str) -> None:
     """Invariant L4. In one log entry, both would give the file the same version."""
     ino, seen = await shared_file(held)
-    mine = [commit(ino, 100, 1, seen)]
+    own_requests = [commit(ino, 100, 1, seen)]
     if between != "nothing":
-        mine.append(pb.Request(seq=101, setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640)))
-    in_one_turn(held.harness, *[(held.mine, one) for one in mine], (held.theirs, commit(ino, 100, 2)))
+        own_requests.append(pb.Request(seq=101, setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640)))
+    in_one_turn(held.harness, *[(held.mine, request) for request in own_requests], (held.theirs, commit(ino, 100, 2)))
     await until(lambda: reads.getattr(held.harness.server.store, ino).size == 2)
     assert (await held.mine.ask([commit(ino, 102, 3, seen)]))[0].errno == errno.EIO
 
 
-async def test_a_commit_whose_lock_was_lost_is_refused_also_after_an_earlier_late_one(held: Scene) -> None:
+async def test_a_commit_whose_lock_was_lost_is_refused_even_after_a_late_commit(held: Scene) -> None:
     ino, seen = await shared_file(held)
     assert not (await held.mine.ask([commit(ino, 100, 1, seen)]))[0].errno
     assert (await held.mine.ask([commit(ino, 101, 2, NOTHING_SEEN)]))[0].errno == errno.EIO
 
 
-async def test_a_commit_whose_answer_was_lost_with_the_session_does_not_conflict_with_the_next(held: Scene) -> None:
+async def test_a_commit_resent_after_a_session_expiry_does_not_conflict_with_the_next(held: Scene) -> None:
     ino, seen = await shared_file(held)
     assert not (await held.mine.ask([commit(ino, 100, 1)]))[0].errno
-    assert [one.errno for one in await held.mine.ask([commit(ino, 100, 1, seen), commit(ino, 101, 2, seen)])] == [0, 0]
+    assert [answer.errno for answer in await held.mine.ask([commit(ino, 100, 1, seen), commit(ino, 101, 2, seen)])] == [0, 0]
 
 
 async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: Path, short_lease: None) -> None:
-    async with scene(tmp_path) as one:
-        mine = one.mine.attached
+    async with scene(tmp_path) as old:
+        holder_attached = old.mine.attached
     async with serving(tmp_path, volume=False) as harness:
-        other, back = await mount(harness), harness.stranger(Mount)
+        other, resumed = await mount(harness), harness.stranger(Mount)
         await other.lookup(b"leased")
-        back.frozen = True
-        await back.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
-        late = pb.Request(seq=100, at_ns=time.time_ns(), create=pb.Create(parent=one.leased, name=b"late", mode=0o644))
-        in_one_turn(harness, (back, late), (other, pb.Request(acquire_lease=pb.AcquireLease(ino=one.leased, entries_max=9))))
+        resumed.frozen = True
+        await resumed.attach(session=holder_attached.session, secret=holder_attached.secret, leases=True, acknowledges=True)
+        late = pb.Request(seq=100, at_ns=time.time_ns(), create=pb.Create(parent=old.leased, name=b"late", mode=0o644))
+        in_one_turn(harness, (resumed, late), (other, pb.Request(acquire_lease=pb.AcquireLease(ino=old.leased, entries_max=9))))
         assert not len(harness.server.leader_state.leases)
 
 
@@ -399,27 +406,27 @@ async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_ba
     await held.mine.close()
     removing = asyncio.create_task(held.theirs.unlink(b"a file", held.leased))
     await until(lambda: held.table.claims.blocking_s(attached.session))
-    back = await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])
+    resumed = await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])
     assert not (await removing).errno
     assert open_files.held(held.below)
-    await back.send(pb.ClientFrame(released=[held.below]))
+    await resumed.send(pb.ClientFrame(released=[held.below]))
     await until(lambda: not open_files.held(held.below))
 
 
 async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lessor, "SHARE", 1e-9)
     answers = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root)) for _ in range(2)])
-    assert ["too many leases" in one.detail for one in answers] == [False, True]
+    assert ["too many leases" in answer.detail for answer in answers] == [False, True]
 
 
-async def test_no_mount_gets_a_large_directory_whole(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Collecting it would stop the leader for up to 0.3 s."""
+async def test_a_directory_with_too_many_entries_is_not_leased_whole(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Collecting its entries would block the leader for up to 0.3 s."""
     monkeypatch.setattr(footprint, "WHOLE_ENTRIES_MAX", 0)
     [answer] = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root, entries_max=9))])
     assert (answer.errno, answer.detail) == (errno.EAGAIN, "the directory has more than 0 entries")
 
 
-async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
+async def test_a_change_marked_as_journaled_cannot_bypass_another_mounts_lease(held: Scene) -> None:
     late = pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644))
     assert (await held.theirs.ask([late]))[0].errno == errno.EAGAIN
     assert (await held.mine.lookup(b"x", held.leased)).errno == errno.ENOENT
@@ -430,8 +437,8 @@ async def test_a_clone_waits_for_reports_and_recalls_nothing_else(held: Scene) -
     assert held.mine.recalled == [REPORT]
 
 
-async def test_each_report_is_waited_for(held: Scene) -> None:
-    """The first answer may lack what was changed before the second question."""
+async def test_each_request_for_a_journal_report_waits_for_its_own_reply(held: Scene) -> None:
+    """The first report may lack changes that were made before the second request."""
     held.mine.frozen = True
     first, second = [asyncio.create_task(held.table.reported()) for _ in range(2)]
     await held.mine.until(lambda: held.mine.recalled == [REPORT])
@@ -443,7 +450,7 @@ async def test_each_report_is_waited_for(held: Scene) -> None:
     await second
 
 
-async def test_nobody_waits_for_leases_when_the_leadership_ends(held: Scene) -> None:
+async def test_waits_for_recalls_end_when_the_leadership_ends(held: Scene) -> None:
     held.mine.frozen = True
     waiting = asyncio.create_task(held.table.answered(held.table.everything(held.mine.attached.volume_id)))
     await held.mine.until(lambda: held.mine.recalled)
@@ -451,90 +458,94 @@ async def test_nobody_waits_for_leases_when_the_leadership_ends(held: Scene) -> 
     await waiting
 
 
-async def test_a_holder_that_reconnects_is_asked_again(held: Scene) -> None:
+async def test_a_recall_is_resent_to_a_holder_that_reconnects(held: Scene) -> None:
     held.mine.frozen = True
-    asking = asyncio.create_task(held.theirs.lookup(b"leased"))
+    lookup = asyncio.create_task(held.theirs.lookup(b"leased"))
     await held.mine.until(lambda: held.mine.recalled)
     await held.mine.close()
     attached = held.mine.attached
     await mount(held.harness, session=attached.session, secret=attached.secret)
-    assert ino_of(await asking) == held.leased
+    assert ino_of(await lookup) == held.leased
 
 
 async def test_the_leases_of_a_session_end_with_it(held: Scene) -> None:
     held.mine.frozen = True
-    asking = asyncio.create_task(held.theirs.lookup(b"leased"))
+    lookup = asyncio.create_task(held.theirs.lookup(b"leased"))
     await held.mine.until(lambda: held.mine.recalled)
     await held.mine.send(pb.ClientFrame(detach=True))
-    assert ino_of(await asking) == held.leased
+    assert ino_of(await lookup) == held.leased
     assert not len(held.table)
 
 
-async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        mine, theirs = one.mine.attached, one.theirs.attached
+async def test_a_new_leader_delays_reads_until_other_mounts_have_sent_their_journals(tmp_path: Path) -> None:
+    async with scene(tmp_path) as old:
+        holder_attached, rival_attached = old.mine.attached, old.theirs.attached
     async with serving(tmp_path, volume=False) as harness:
-        asking = await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
-        answer = asyncio.create_task(asking.lookup(b"leased"))
+        reader = await mount(harness, session=rival_attached.session, secret=rival_attached.secret, leases=False)
+        answer = asyncio.create_task(reader.lookup(b"leased"))
         holder = harness.stranger(Mount)
         holder.frozen = True
-        await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        await holder.attach(session=holder_attached.session, secret=holder_attached.secret, leases=True, acknowledges=True)
         await holder.until(lambda: EVERYTHING in holder.recalled)
-        holder.seq = one.mine.seq  # or the create would get the result of an earlier change
-        assert not (await holder.create(b"late", one.leased)).errno
+        holder.seq = old.mine.seq  # or the create would get the result of an earlier change
+        assert not (await holder.create(b"late", old.leased)).errno
         assert not answer.done()
         await holder.send(pb.ClientFrame(returned_all=True))
-        assert ino_of(await answer) == one.leased
+        assert ino_of(await answer) == old.leased
 
 
 async def test_a_command_at_a_new_leader_waits_for_the_journals_of_earlier_leases(tmp_path: Path) -> None:
-    """A dump right after an election lacked files that had been closed before it."""
-    async with scene(tmp_path) as one:
-        mine, theirs = one.mine.attached, one.theirs.attached
+    """Regression: a dump right after an election lacked files that had been closed before it."""
+    async with scene(tmp_path) as old:
+        holder_attached, rival_attached = old.mine.attached, old.theirs.attached
     async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
-        await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
+        await mount(harness, session=rival_attached.session, secret=rival_attached.secret, leases=False)
         table = harness.server.leader_state.leases
         with mock.patch.object(table, "reported", wraps=table.reported) as reported:
             answer = stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"leased/late"))
             await until(lambda: reported.called)
         holder = harness.stranger(Mount)
         holder.frozen = True
-        await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        await holder.attach(session=holder_attached.session, secret=holder_attached.secret, leases=True, acknowledges=True)
         await holder.until(lambda: EVERYTHING in holder.recalled)
-        holder.seq = one.mine.seq  # or the create would get the result of an earlier change
-        late = await holder.create(b"late", one.leased)
+        holder.seq = old.mine.seq  # or the create would get the result of an earlier change
+        late = await holder.create(b"late", old.leased)
         await holder.send(pb.ClientFrame(returned_all=True))
         assert (await answer).attr == late.attr
 
 
 async def test_a_sync_of_all_volumes_waits_for_their_grace_periods(tmp_path: Path) -> None:
-    async with scene(tmp_path) as one:
-        mine, theirs = one.mine.attached, one.theirs.attached
+    async with scene(tmp_path) as old:
+        holder_attached, rival_attached = old.mine.attached, old.theirs.attached
     async with serving(tmp_path, volume=False) as harness:
         table = harness.server.leader_state.leases
         with mock.patch.object(table, "answered", wraps=table.answered) as answered:
             syncing = asyncio.create_task(archived.ask(harness, lambda client: client.sync_changelog()))
             await until(lambda: answered.called)
         assert answered.call_args_list[0].args[0], "it waits for nobody"
-        for attached in (mine, theirs):  # their return ends the grace period
+        for attached in (holder_attached, rival_attached):  # their return ends the grace period
             await mount(harness, session=attached.session, secret=attached.secret, leases=False)
         await syncing
-        assert not table.grace(mine.volume_id)
+        assert not table.grace(holder_attached.volume_id)
         with pytest.raises(ClientError, match="there is no volume 'mistyped'"):
             await archived.ask(harness, lambda client: client.sync_changelog("mistyped"))
 
 
 async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_path: Path) -> None:
-    """The first mount to come back took the quota for which another one had accepted data, and that one's `fsync` failed."""
-    async with scene(tmp_path) as one:
-        mine, theirs = one.mine.attached, one.theirs.attached
-        await one.harness.server.leader_state.writes.call(ops.SetVolume(mine.volume_id, '{"capacity_bytes": 1048576}'))
+    """Regression: the first mount to reconnect took the quota for which another had accepted data, so the other's `fsync`
+    failed.
+    """
+    async with scene(tmp_path) as old:
+        holder_attached, rival_attached = old.mine.attached, old.theirs.attached
+        await old.harness.server.leader_state.writes.call(
+            ops.SetVolume(holder_attached.volume_id, '{"capacity_bytes": 1048576}')
+        )
     async with serving(tmp_path, volume=False) as harness:
-        everything = {"ino": one.below, "needed": 1 << 20, "wanted": 1 << 20}
+        everything = {"ino": old.below, "needed": 1 << 20, "wanted": 1 << 20}
         first, second = harness.stranger(Mount), harness.stranger(Mount)
-        for back, attached in ((first, theirs), (second, mine)):
-            back.frozen = True
-            await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+        for resumed, attached in ((first, rival_attached), (second, holder_attached)):
+            resumed.frozen = True
+            await resumed.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
         new = asyncio.create_task(first.read(reserve_quota=pb.ReserveQuota(**everything)))
         assert (await second.read(reserve_quota=pb.ReserveQuota(**everything, renews=True))).granted_bytes > 1 << 19
         await second.send(pb.ClientFrame(returned_all=True))
@@ -542,18 +553,18 @@ async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_pa
 
 
 async def test_mounts_that_report_to_a_new_leader_do_not_wait_for_each_other(tmp_path: Path) -> None:
-    """Each reports when its journal is applied. So journals must not wait for the grace period."""
-    async with scene(tmp_path) as one:
-        mine = one.mine.attached
+    """Each mount reports only after its journal has been applied, so journals must not wait for the grace period."""
+    async with scene(tmp_path) as old:
+        holder_attached = old.mine.attached
     async with serving(tmp_path, volume=False) as harness:
-        holder = await mount(harness, session=mine.session, secret=mine.secret)
-        late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
+        holder = await mount(harness, session=holder_attached.session, secret=holder_attached.secret)
+        late = pb.Create(parent=old.leased, name=b"late", mode=0o644)
         assert not (await holder.change(seq=100, at_ns=1, create=late)).errno
-        assert harness.server.leader_state.leases.grace(mine.volume_id, mine.session)
+        assert harness.server.leader_state.leases.grace(holder_attached.volume_id, holder_attached.session)
 
 
 async def test_a_repeated_mkdir_does_not_hide_the_leases_of_others(held: Scene) -> None:
-    """Counted twice, it made the leader believe that nobody else held anything."""
+    """Regression: the lease was counted twice, so the leader concluded that no other session had a lease."""
     await held.mine.mkdir(b"leased", seq=1)
     await held.mine.send(pb.ClientFrame(returned=[held.leased]))
     third = await mount(held.harness)
@@ -562,20 +573,21 @@ async def test_a_repeated_mkdir_does_not_hide_the_leases_of_others(held: Scene) 
     assert third.recalled == [ino]
 
 
-async def test_a_new_leader_does_not_wait_long_for_those_that_are_gone(tmp_path: Path, short_lease: None) -> None:
-    async with scene(tmp_path) as one:
-        theirs = one.theirs.attached
+async def test_a_new_leader_waits_only_briefly_for_mounts_that_do_not_return(tmp_path: Path, short_lease: None) -> None:
+    async with scene(tmp_path) as old:
+        rival_attached = old.theirs.attached
     async with serving(tmp_path, volume=False) as harness:
-        asking = await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
-        assert ino_of(await asking.lookup(b"leased")) == one.leased
+        reader = await mount(harness, session=rival_attached.session, secret=rival_attached.secret, leases=False)
+        assert ino_of(await reader.lookup(b"leased")) == old.leased
 
 
 def test_every_request_that_names_an_inode_has_a_footprint() -> None:
-    """Otherwise it would pass by leases. The exceptions show nothing that a lease covers, or have their own check."""
+    """Otherwise the request would bypass leases. The exceptions reveal nothing that a lease covers, or have their own check."""
     numbers = {"ino", "ino2", "inodes", "parent", "parent2"}
     operations = pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields
-    naming = {one.name for one in operations if numbers & set(one.message_type.fields_by_name)}
-    immutable = {"file_urls", "check_blocks", "read_block", "read_digests"}  # of a slice; the inode only proves the right to it
+    naming = {field.name for field in operations if numbers & set(field.message_type.fields_by_name)}
+    # These read a slice, and the inode only proves the right to access it.
+    immutable = {"file_urls", "check_blocks", "read_block", "read_digests"}
     snapshots = {"create_snapshot", "list_snapshots", "list_changed"}  # they wait for the reports of leaseholders instead
     snapshots.update(("measure_snapshot", "get_schedule"))
     leasing = {"acquire_lease", "load_entries", "rotate_lease"}

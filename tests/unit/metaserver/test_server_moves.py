@@ -1,4 +1,7 @@
-"""What a leader does with a volume that a move has paused, and gets back. The target is down, so the tests pause it."""
+"""How a leader treats a volume that a move pauses and then returns to it.
+
+The target group is down, so the tests propose the pause themselves.
+"""
 
 from __future__ import annotations
 
@@ -52,11 +55,11 @@ class Source:
             await stub.AbortMove(admin_pb2.AbortMoveRequest(volume="vol"))
         await until(lambda: moves.find(self.txn, self.volume).phase is Phase.HERE)
 
-    async def resume(self, peer: Peer, *held: int) -> Peer:
-        again = await self.site.peer(session=peer.attached.session, secret=peer.attached.secret, open_inodes=held)
-        again.seq = peer.seq
-        await again.send(meta_pb2.ClientFrame())  # now the leader trusts its open files
-        return again
+    async def resume(self, peer: Peer, *open_inodes: int) -> Peer:
+        resumed = await self.site.peer(session=peer.attached.session, secret=peer.attached.secret, open_inodes=open_inodes)
+        resumed.seq = peer.seq
+        await resumed.send(meta_pb2.ClientFrame())  # now the leader trusts its open files
+        return resumed
 
 
 @contextlib.asynccontextmanager
@@ -68,14 +71,14 @@ async def source_in(directory: Path) -> AsyncIterator[Source]:
         yield Source(site)
 
 
-async def test_nobody_gets_an_error_from_a_paused_volume_and_other_volumes_go_on(tmp_path: Path) -> None:
+async def test_a_paused_volume_makes_its_clients_retry_and_other_volumes_keep_working(tmp_path: Path) -> None:
     async with source_in(tmp_path) as source:
         peer, bystander = await source.site.peer(), await source.site.peer(volume="other")
         await source.pause()
         assert (await peer.ending())[:2] == (meta_pb2.End.UNAVAILABLE, "moving")
         with pytest.raises(Disconnected, match="moving"):
             await source.resume(peer)
-        with pytest.raises(VolumeFrozen):  # a task of the leader once stopped the server here
+        with pytest.raises(VolumeFrozen):  # regression: this once stopped the server in a background task
             await source.leader.writes.call(ops.Sweep(source.volume, 1, (), 0))
         async with source.site.admin_stub() as stub:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -89,7 +92,7 @@ async def test_nobody_gets_an_error_from_a_paused_volume_and_other_volumes_go_on
 async def test_an_unlinked_file_stays_until_all_mounts_are_back_and_none_has_it_open(tmp_path: Path) -> None:
     async with source_in(tmp_path) as source:
         peer, bystander = await source.site.peer(), await source.site.peer(volume="other")
-        held, closed = [ino_of(await peer.create(name)) for name in (b"held", b"closed")]
+        still_open, closed = [ino_of(await peer.create(name)) for name in (b"held", b"closed")]
         for name in (b"held", b"closed"):
             await peer.unlink(name)
         await source.pause()
@@ -99,32 +102,32 @@ async def test_an_unlinked_file_stays_until_all_mounts_are_back_and_none_has_it_
             [meta_pb2.Request(seq=2, unlink=meta_pb2.Unlink(parent=bystander.root, name=b"later"))], released=[later]
         )
         await until(lambda: source.txn.get(keys.inode(later)) is None, "the reaper's turn")
-        assert list(reads.orphans(source.txn)) == [held, closed]
-        await source.resume(peer, held)
-        await until(lambda: list(reads.orphans(source.txn)) == [held])
+        assert list(reads.orphans(source.txn)) == [still_open, closed]
+        await source.resume(peer, still_open)
+        await until(lambda: list(reads.orphans(source.txn)) == [still_open])
 
 
-async def test_a_resume_that_crosses_the_pause_does_not_lose_its_session(
+async def test_a_resume_that_races_with_a_moves_pause_does_not_lose_its_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with source_in(tmp_path) as source:
-        peer, accepted, waiting, go_on = await source.site.peer(), listed_files.accepted, asyncio.Event(), asyncio.Event()
+        peer, accepted, waiting, gate = await source.site.peer(), listed_files.accepted, asyncio.Event(), asyncio.Event()
 
         async def slowly(*arguments: Any) -> set[int]:
             waiting.set()
-            await go_on.wait()
+            await gate.wait()
             return await accepted(*arguments)
 
         monkeypatch.setattr(listed_files, "accepted", slowly)
         resuming = asyncio.create_task(source.resume(peer))
         await waiting.wait()
         await source.pause()
-        go_on.set()
+        gate.set()
         with pytest.raises(Disconnected, match="moving"):
             await resuming
 
 
-async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_clone_interrupted_by_a_moves_pause_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with source_in(tmp_path) as source:
         peer = await source.site.peer()
         top = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"top", mode=0o755)))
@@ -143,8 +146,8 @@ async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, m
         assert invariants.check(source.txn) == []
 
 
-async def test_an_operation_right_behind_the_pause_has_no_effect(tmp_path: Path) -> None:
-    """Invariant V2. Both are submitted in one turn, so they once shared an entry."""
+async def test_an_operation_submitted_right_after_a_moves_pause_has_no_effect(tmp_path: Path) -> None:
+    """Invariant V2. Regression: both are submitted in one loop iteration, and used to share a log entry."""
     async with source_in(tmp_path) as source:
         async with source.site.admin_stub() as stub:
             await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", group=2))
@@ -155,7 +158,7 @@ async def test_an_operation_right_behind_the_pause_has_no_effect(tmp_path: Path)
         assert (paused, type(opened)) == (ops.Result(first=1), VolumeFrozen)
 
 
-async def test_the_source_removes_keys_no_faster_than_its_disk_takes_that(
+async def test_a_moves_source_deletes_keys_no_faster_than_it_can_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the deletions of a large volume fill the memory, and the group delays its other volumes."""

@@ -21,12 +21,12 @@ from tests.unit.metaserver.instant_log import Bench, settle
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
-def test_holds_are_a_set_of_pairs(steps):
+def test_open_files_behaves_like_a_set_of_session_and_inode_pairs(steps):
     model, freed = set(), []
     holds = OpenFiles()
     holds.on_free = freed.append
     for step, session, ino in steps:
-        before = {held for _, held in model}
+        before = {open_ino for _, open_ino in model}
         freed.clear()
         match step:
             case "add":
@@ -42,11 +42,11 @@ def test_holds_are_a_set_of_pairs(steps):
                 holds.attach(session, {ino})
                 holds.confirm(session)
                 model = {pair for pair in model if pair[0] != session} | {(session, ino)}
-        now = {held for _, held in model}
-        assert set(freed) == before - now
-        assert all(holds.held(one) == (one in now) for one in range(1, 5))
-        assert all(holds.count_of_inode(one) == sum(held == one for _, held in model) for one in range(1, 5))
-        assert all(holds.count_of_session(one) == sum(who == one for who, _ in model) for one in range(1, 4))
+        after = {open_ino for _, open_ino in model}
+        assert set(freed) == before - after
+        assert all(holds.held(number) == (number in after) for number in range(1, 5))
+        assert all(holds.count_of_inode(number) == sum(open_ino == number for _, open_ino in model) for number in range(1, 5))
+        assert all(holds.count_of_session(number) == sum(holder == number for holder, _ in model) for number in range(1, 4))
 
 
 class Parts:
@@ -94,7 +94,7 @@ async def unlink(parts, name):
     assert not result.errno
 
 
-async def test_a_free_orphan_is_reaped():
+async def test_an_orphan_that_is_not_open_is_reaped():
     async with running() as parts:
         ino = await make(parts, b"f")
         await unlink(parts, b"f")
@@ -103,7 +103,7 @@ async def test_a_free_orphan_is_reaped():
         assert not parts.orphans.is_reaping(ino)
 
 
-async def test_a_held_orphan_waits_for_its_last_holder():
+async def test_an_open_orphan_is_reaped_only_after_its_last_close():
     async with running() as parts:
         ino = await make(parts, b"f")
         parts.holds.add(parts.session, ino)
@@ -118,7 +118,7 @@ async def test_a_held_orphan_waits_for_its_last_holder():
         await settle(lambda: not parts.exists(ino))
 
 
-async def test_what_could_be_opened_is_not_reaped():
+async def test_an_open_that_races_with_the_reaper_keeps_the_file_or_is_refused():
     """An open may be answered at any turn of the loop between the removal and the Reap."""
     refused = 0
     for turn in range(30):
@@ -138,21 +138,21 @@ async def test_what_could_be_opened_is_not_reaped():
     assert 0 < refused < 30
 
 
-async def test_nothing_is_reaped_in_the_grace_after_a_start():
+async def test_no_orphan_is_reaped_during_the_grace_period():
     async with running(grace=True) as parts:
-        held, free = await make(parts, b"held"), await make(parts, b"free")
+        still_open, closed = await make(parts, b"held"), await make(parts, b"free")
         await unlink(parts, b"held")
         await unlink(parts, b"free")
         for _ in range(20):
             await asyncio.sleep(0)
         assert not parts.reaps
-        parts.holds.add(parts.session, held)
+        parts.holds.add(parts.session, still_open)
         parts.orphans.end_grace()
-        await settle(lambda: not parts.exists(free))
-        assert parts.exists(held)
+        await settle(lambda: not parts.exists(closed))
+        assert parts.exists(still_open)
 
 
-async def test_orphans_of_the_state_are_known_at_the_start():
+async def test_stored_orphans_are_loaded_and_reaped_at_the_start():
     async with running(grace=True) as parts:
         ino = await make(parts, b"f")
         await unlink(parts, b"f")
@@ -174,7 +174,7 @@ async def test_a_removed_directory_is_reaped_too():
         assert not list(reads.orphans(parts.bench.store))
 
 
-async def test_a_large_file_goes_in_steps_and_is_closed_to_all_meanwhile():
+async def test_a_large_orphan_is_reaped_in_steps_and_cannot_be_opened_meanwhile():
     async with running(grace=True) as parts:
         ino = await make(parts, b"f")
         allocation = await parts.bench.change(parts.session, ops.AllocateIds(ops.SLICE_IDS, 1000))
@@ -193,7 +193,7 @@ async def test_a_large_file_goes_in_steps_and_is_closed_to_all_meanwhile():
         assert parts.reaps == [(ino,), (ino,)]
 
 
-async def test_reaping_waits_out_a_log_that_fails():
+async def test_reaping_is_retried_after_a_log_failure():
     async with running() as parts:
         ino = await make(parts, b"f")
         parts.holds.add(parts.session, ino)
@@ -208,7 +208,7 @@ async def test_reaping_waits_out_a_log_that_fails():
         await until(lambda: not parts.exists(ino))
 
 
-async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early(monkeypatch):
+async def test_large_sets_of_open_files_are_updated_in_steps_and_none_is_freed_early(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
     freed = []
     holds = OpenFiles()

@@ -1,4 +1,4 @@
-"""A server as a process: what it says when it cannot start, and what is left after kill -9."""
+"""The server as a process: its errors when it cannot start, and what survives kill -9."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ class Process:
         os.close(write_fd)
         with open(read_fd, encoding="ascii") as ready:
             self.ready = ready.readline().split()
-        self.said = ""
+        self.stderr_text = ""
         self._drain = threading.Thread(target=self._read)
         self._drain.start()
 
     def _read(self):
-        self.said = self.process.stderr.read()
+        self.stderr_text = self.process.stderr.read()
         self.process.stderr.close()
 
     def wait(self):
-        """The exit code. From then on `said` holds all that the process wrote."""
+        """Wait for the process, and return its exit code. Afterwards `stderr_text` has all of its error output."""
         code = self.process.wait(30)
         self._drain.join(30)
         return code
@@ -59,13 +59,13 @@ def refusal(process):
     """The exit code and the error message of a server that did not start."""
     code = process.wait()
     assert not process.ready
-    assert "Traceback" not in process.said
-    (line,) = [line for line in process.said.splitlines() if line.startswith("metaserver: ")]
+    assert "Traceback" not in process.stderr_text
+    (line,) = [line for line in process.stderr_text.splitlines() if line.startswith("metaserver: ")]
     return code, line
 
 
 @pytest.mark.full
-def test_a_port_that_is_taken(tmp_path):
+def test_a_server_exits_with_3_if_its_port_is_in_use(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         code, line = refusal(Process(tmp_path, "--listen", address))
@@ -74,7 +74,7 @@ def test_a_port_that_is_taken(tmp_path):
 
 
 @pytest.mark.full
-def test_a_data_directory_that_is_a_file(tmp_path):
+def test_a_server_exits_with_4_if_its_data_directory_is_a_file(tmp_path):
     (tmp_path / "f").write_bytes(b"")
     code, line = refusal(Process(tmp_path / "f"))
     assert code == 4
@@ -82,7 +82,7 @@ def test_a_data_directory_that_is_a_file(tmp_path):
 
 
 @pytest.mark.full
-def test_a_damaged_store(tmp_path):
+def test_a_server_exits_with_5_if_its_store_is_damaged(tmp_path):
     first = Process(tmp_path)
     assert first.end() == 0
     store = tmp_path / "state" / "data.mdb"
@@ -93,16 +93,16 @@ def test_a_damaged_store(tmp_path):
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_a_second_signal_does_not_cut_the_stop_short(tmp_path):
+async def test_a_second_signal_does_not_interrupt_the_shutdown(tmp_path):
     process = await asyncio.to_thread(Process, tmp_path)
-    made = await process.harness().make_volume()
+    volume = await process.harness().make_volume()
     while process.process.poll() is None:
         process.process.send_signal(signal.SIGTERM)
         await let_pass_async(0.001, "signals arrive at every step of the stop")
     process.wait()
     store = LmdbStore.open(tmp_path / "state", create=False)
     try:
-        assert reads.volume(store, made.id).name == "vol"
+        assert reads.volume(store, volume.id).name == "vol"
     finally:
         store.close()
 
@@ -114,24 +114,24 @@ async def test_acknowledged_changes_survive_kill_9(tmp_path):
     harness = first.harness()
     await harness.make_volume()
     peer = await harness.peer()
-    made = {}
+    inodes = {}
     creates = {}
     for n in range(1, 301):
         creates[n] = meta_pb2.Create(parent=peer.root, name=b"f%d" % n, mode=0o644, exclusive=True)
     for start in range(1, 301, 60):
         answers = await peer.ask([meta_pb2.Request(seq=n, create=creates[n]) for n in range(start, start + 60)])
-        made |= {n: ino_of(answer) for n, answer in enumerate(answers, start)}
+        inodes |= {n: ino_of(answer) for n, answer in enumerate(answers, start)}
     assert await asyncio.to_thread(first.end, signal.SIGKILL) == -signal.SIGKILL
     await harness.close_peers()
 
     second = await asyncio.to_thread(Process, tmp_path)
     harness = second.harness()
-    again = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
-    assert again.attached.resumed
-    page = await again.read(readdir=meta_pb2.ReadDir(ino=again.root, limit=4096))
-    assert {entry.name: entry.ino for entry in page.entries} == {b"f%d" % n: ino for n, ino in made.items()}
-    resent = await again.ask([meta_pb2.Request(seq=n, create=creates[n]) for n in (1, 150, 300)])
-    assert [ino_of(answer) for answer in resent] == [made[n] for n in (1, 150, 300)]
+    resumed = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+    assert resumed.attached.resumed
+    page = await resumed.read(readdir=meta_pb2.ReadDir(ino=resumed.root, limit=4096))
+    assert {entry.name: entry.ino for entry in page.entries} == {b"f%d" % n: ino for n, ino in inodes.items()}
+    resent = await resumed.ask([meta_pb2.Request(seq=n, create=creates[n]) for n in (1, 150, 300)])
+    assert [ino_of(answer) for answer in resent] == [inodes[n] for n in (1, 150, 300)]
     await harness.close_peers()
     assert await asyncio.to_thread(second.end) == 0
 
@@ -148,11 +148,11 @@ async def test_idle_connections_use_up_no_descriptors_that_the_node_needs(tmp_pa
     await harness.make_volume()
     peer = await harness.peer()
     for n in range(20):  # several files of the log
-        made = [meta_pb2.Create(parent=peer.root, name=b"%d" % name, mode=0o644) for name in range(100 * n, 100 * n + 100)]
-        answers = await peer.ask([meta_pb2.Request(seq=100 * n + at + 1, create=one) for at, one in enumerate(made)])
+        creates = [meta_pb2.Create(parent=peer.root, name=b"%d" % name, mode=0o644) for name in range(100 * n, 100 * n + 100)]
+        answers = await peer.ask([meta_pb2.Request(seq=100 * n + at + 1, create=create) for at, create in enumerate(creates)])
         assert not any(answer.errno for answer in answers)
-    for one in idle:
-        one.close()
+    for connection in idle:
+        connection.close()
     await harness.close_peers()
     assert await asyncio.to_thread(process.end) == 0
-    assert "few file descriptors" in process.said
+    assert "few file descriptors" in process.stderr_text

@@ -1,4 +1,4 @@
-"""Real replicators under real servers, with certificates: a single node grows into a cluster, a session outlives its leader."""
+"""Servers with real Raft replication and certificates: a single node grows into a cluster, and sessions survive failover."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path)
         first, others = nodes[0], nodes[1:]
         peer = await first.harness.peer()
         assert sorted(peer.attached.addresses) == sorted(node.listen for node in nodes)
-        assert not (await peer.lookup(b"old")).errno  # what the single node made
+        assert not (await peer.lookup(b"old")).errno  # created before the other nodes joined
         create = meta_pb2.Create(parent=peer.root, name=b"f", mode=0o644, exclusive=True)
-        made = await peer.change(create=create)
+        created = await peer.change(create=create)
         assert len(await digests(nodes)) == 1
 
-        await first.stop()  # hands over
+        await first.stop()  # transfers leadership
         await until(lambda: any(node.leads for node in others), "another node leads")
         leader = next(node for node in others if node.leads)
-        back = await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
-        assert back.attached.resumed
-        assert ino_of(await back.change(seq=peer.seq, create=create)) == ino_of(made)
-        back.seq = peer.seq
-        assert not (await back.create(b"g")).errno
+        resumed_peer = await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert resumed_peer.attached.resumed
+        assert ino_of(await resumed_peer.change(seq=peer.seq, create=create)) == ino_of(created)
+        resumed_peer.seq = peer.seq
+        assert not (await resumed_peer.create(b"g")).errno
 
         await first.start()
         assert len(await digests(nodes)) == 1
-        assert reads.statfs(first.harness.server.store, back.attached.volume_id).usage.inodes == 4
+        assert reads.statfs(first.harness.server.store, resumed_peer.attached.volume_id).usage.inodes == 4
         async with first.harness.admin_stub() as stub:  # a follower now
             pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()) if piece.data]
             assert sum(len(piece.data) for piece in pieces) == pieces[0].size
@@ -55,7 +55,7 @@ async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path)
 
 
 @pytest.mark.full
-async def test_a_directory_does_not_start_under_another_name(tmp_path):
+async def test_a_data_directory_refuses_to_start_under_another_node_name(tmp_path):
     async with grown(tmp_path, ("n1",)) as (node,):
         await node.stop()
         make_node(tmp_path / "certs", "n2", ["127.0.0.1"])
@@ -65,17 +65,17 @@ async def test_a_directory_does_not_start_under_another_name(tmp_path):
 
 
 @pytest.mark.full
-async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
+async def test_a_client_without_a_cluster_certificate_is_refused(tmp_path):
     async with grown(tmp_path, ("n1",)) as (node,):
         make_ca(tmp_path / "other")
         make_client(tmp_path / "other", "admin")
         ca = (tmp_path / "certs" / "ca.crt").read_bytes()
-        stranger = [(tmp_path / "other" / name).read_bytes() for name in ("admin.key", "admin.crt")]
+        foreign_key_pair = [(tmp_path / "other" / name).read_bytes() for name in ("admin.key", "admin.crt")]
         anonymous = grpc.ssl_channel_credentials(ca)
-        for credentials in (None, anonymous, grpc.ssl_channel_credentials(ca, *stranger)):
-            async with channel(node.admin, credentials) as opened:
+        for credentials in (None, anonymous, grpc.ssl_channel_credentials(ca, *foreign_key_pair)):
+            async with channel(node.admin, credentials) as admin_channel:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await admin_pb2_grpc.AdminStub(opened).Status(admin_pb2.StatusRequest(), timeout=10)
+                    await admin_pb2_grpc.AdminStub(admin_channel).Status(admin_pb2.StatusRequest(), timeout=10)
                 assert caught.value.code().name == ("UNAUTHENTICATED" if credentials is anonymous else "UNAVAILABLE")
         context = ssl.create_default_context(cafile=str(tmp_path / "certs" / "ca.crt"))
         peer = Peer(node.listen, context)  # the handshake succeeds, because a token may follow
@@ -84,7 +84,7 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
         await peer.close()
 
 
-async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
+async def test_a_removed_node_loses_its_mirror_grant(tmp_path):
     async with grown(tmp_path, ("n1", "n2")) as (first, _), line(first.harness) as call:
         await call.ok("Mirror.Report", cluster="far", admins="127.0.0.1:1")
         assert grant_table.of_name(first.server.store, "node:n2")
@@ -94,8 +94,8 @@ async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
 
 
 @pytest.mark.full
-async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_one(tmp_path, monkeypatch):
-    tried = make_endless(monkeypatch)
+async def test_a_request_that_stalled_a_leader_is_refused_by_the_next_leader(tmp_path, monkeypatch):
+    attempts = make_endless(monkeypatch)
     async with grown(tmp_path) as nodes:
         peer = await nodes[0].harness.peer()
         monkeypatch.setattr(nodes[0].server.leader_state.supervision, "_expire", lambda _: asyncio.sleep(0))  # as if deposed
@@ -108,4 +108,4 @@ async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_on
         leader = next(node for node in nodes if node.leads)
         with pytest.raises(Disconnected, match="has stalled the leader") as refused:
             await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
-        assert (refused.value.end.request, len(tried)) == (7, 1)
+        assert (refused.value.end.request, len(attempts)) == (7, 1)

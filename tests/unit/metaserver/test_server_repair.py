@@ -1,4 +1,4 @@
-"""A repair through the Admin service: what is in memory follows it, and what would do damage is refused."""
+"""Repairs through the Admin service: the leader rebuilds its in-memory state afterwards, and harmful repairs are refused."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from keelfs.protos import raft_pb2
 from tests.kit.state_in_memory import MemoryStore
 
 
-class Log:
-    """A leadership whose log answers as told."""
+class FakeLeaderState:
+    """A fake leader state that records each proposed operation and returns `result`."""
 
     def __init__(self, result: Result) -> None:
         self.result = result
@@ -50,7 +50,7 @@ class Context:
         raise Refused(*[value for _, value in trailers])
 
 
-def service(log: Log, renew: Any) -> AdminService:
+def service(log: FakeLeaderState, renew: Any) -> AdminService:
     nothing: Any = None
     config = SimpleNamespace(data_dir=None, reserve_bytes=0)
     resources: Any = SimpleNamespace(store=MemoryStore(), replicator=SimpleNamespace(is_stuck=lambda: False), config=config)
@@ -58,29 +58,29 @@ def service(log: Log, renew: Any) -> AdminService:
     return AdminService(resources, leadership, nothing)
 
 
-async def test_memory_is_renewed_once_after_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_state_is_rebuilt_once_after_several_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_module, "RENEW_S", 0.05)
     renewed = asyncio.Event()
     calls = []
-    log = Log(Result(count=1))
-    made = service(log, lambda: (calls.append(1), renewed.set()))
+    log = FakeLeaderState(Result(count=1))
+    admin = service(log, lambda: (calls.append(1), renewed.set()))
     for _ in range(3):
-        assert (await made.Repair(request(), Context())).changes == 1
+        assert (await admin.Repair(request(), Context())).changes == 1
     assert not calls
     async with asyncio.timeout(30):
         await renewed.wait()
     assert (len(calls), len(log.ops)) == (1, 3)
 
 
-async def test_a_repair_that_comes_too_late_is_refused() -> None:
-    made = service(Log(Result(errno.ESTALE, "it has changed")), pytest.fail)
+async def test_a_repair_of_a_key_that_has_changed_is_refused() -> None:
+    admin = service(FakeLeaderState(Result(errno.ESTALE, "it has changed")), pytest.fail)
     with pytest.raises(Refused) as refused:
-        await made.Repair(request(), Context())
+        await admin.Repair(request(), Context())
     assert refused.value.args == (str(errno.ESTALE), "moved-on")
 
 
-async def test_nonsense_does_not_reach_the_log() -> None:
-    log = Log(Result())
+async def test_a_repair_with_an_invalid_value_does_not_reach_the_log() -> None:
+    log = FakeLeaderState(Result())
     with pytest.raises(Refused):
         await service(log, pytest.fail).Repair(request(value=b"nonsense"), Context())
     assert not log.ops

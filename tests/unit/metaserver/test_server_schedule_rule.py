@@ -18,19 +18,22 @@ def snapshot(number: int, name: bytes, period: str = "hourly", wall_ns: int = ST
     return Snapshot(number, 1, 2, name, Scope.USER, b"/", wall_ns, steady_ns, period)
 
 
-def follow(keep: dict[str, int], hours: int, clock: Callable[[int], int]) -> list[Snapshot]:
+def run_schedule(keep: dict[str, int], hours: int, clock: Callable[[int], int]) -> list[Snapshot]:
+    """Run the schedule every ten minutes and return the remaining snapshots. `clock` maps steady time to wall time."""
     existing: list[Snapshot] = []
     for now in range(0, hours * HOUR, HOUR // 6):
         create, delete = plan(keep, existing, clock(now), now)
-        existing = [one for one in existing if one.number not in delete]
+        existing = [snap for snap in existing if snap.number not in delete]
         existing += [snapshot(now + n, name, period, clock(now), now) for n, (period, name) in enumerate(create.items())]
         assert not plan(keep, existing, clock(now), now).create, "a new leader would create a double"
-        assert len({one.name for one in existing}) == len(existing)
+        assert len({snap.name for snap in existing}) == len(existing)
     return existing
 
 
 def test_a_schedule_keeps_the_newest_of_each_period() -> None:
-    names = sorted(one.name.decode() for one in follow({"hourly": 2, "daily": 1, "weekly": 2}, 24 * 6, lambda now: START + now))
+    names = sorted(
+        snap.name.decode() for snap in run_schedule({"hourly": 2, "daily": 1, "weekly": 2}, 24 * 6, lambda now: START + now)
+    )
     assert names == [
         "daily-2027-01-02",
         "hourly-2027-01-02-06",
@@ -51,13 +54,13 @@ def test_a_schedule_keeps_the_newest_of_each_period() -> None:
     ids=["stands", "races", "was ahead", "set back"],
 )
 def test_a_wrong_clock_neither_stops_the_schedule_nor_deletes_the_history(clock: Callable[[int], int]) -> None:
-    kept = follow({"hourly": 6}, 24, clock)
-    assert kept[-1].steady_ns >= 22 * HOUR
-    assert kept[-1].steady_ns - kept[0].steady_ns >= 5 * HOUR // 2
+    snapshots = run_schedule({"hourly": 6}, 24, clock)
+    assert snapshots[-1].steady_ns >= 22 * HOUR
+    assert snapshots[-1].steady_ns - snapshots[0].steady_ns >= 5 * HOUR // 2
 
 
-def test_held_snapshots_and_those_of_users_stay() -> None:
-    users, held = snapshot(1, b"hourly-2026-12-27-09", ""), snapshot(2, b"a")._replace(holds=("paper",))
-    existing = [users, held, snapshot(4, b"old"), snapshot(5, b"newest")]
+def test_a_schedule_never_deletes_held_or_manual_snapshots() -> None:
+    manual_snapshot, held_snapshot = snapshot(1, b"hourly-2026-12-27-09", ""), snapshot(2, b"a")._replace(holds=("paper",))
+    existing = [manual_snapshot, held_snapshot, snapshot(4, b"old"), snapshot(5, b"newest")]
     assert plan({"hourly": 1}, existing, START + HOUR, HOUR) == ({"hourly": b"hourly-2026-12-27-09.2"}, [4])
     assert plan({"hourly": 0}, existing, START + HOUR, HOUR) == ({}, [])

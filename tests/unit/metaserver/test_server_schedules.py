@@ -1,4 +1,4 @@
-"""The leader executes the schedules of snapshots."""
+"""The leader's task that runs snapshot schedules."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HOUR = 3600 * 10**9
 
 
 class Scene:
-    """The directory /d, and a task whose time the test advances."""
+    """A directory, and a `Schedules` task whose clock the test advances."""
 
     def __init__(self, harness: Harness, peer: Peer, ino: int) -> None:
         self.harness, self.peer, self.ino = harness, peer, ino
@@ -41,9 +41,11 @@ class Scene:
         self.leader.background.schedules = self.task  # type: ignore[misc]  # for the status and the metrics
 
     async def keep(self, hourly: int, ino: int = 0) -> int:
+        """Set the schedule to keep `hourly` snapshots, and return the errno."""
         return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
 
     async def later(self, hours: int = 3) -> list[catalog.Snapshot]:
+        """Advance the clock, run one round of the task, and return the directory's snapshots."""
         self.now_ns += hours * HOUR
         await self.task.round()
         return catalog.of_directory(self.store, self.volume, self.ino)
@@ -57,9 +59,9 @@ class Scene:
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
-        made = Scene(harness, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
-        assert not await made.keep(1)
-        yield made
+        new_scene = Scene(harness, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
+        assert not await new_scene.keep(1)
+        yield new_scene
 
 
 async def test_a_schedule_follows_its_directory_and_skips_a_mounted_snapshot(
@@ -71,12 +73,12 @@ async def test_a_schedule_follows_its_directory_and_skips_a_mounted_snapshot(
     await scene.rename(b"d", b"e")
     second = (await scene.later())[-1]
     await scene.later()
-    kept = await scene.later()
-    assert [one.path for one in kept] == [b"/d", b"/e", b"/e"]
-    assert second not in kept
+    snapshots = await scene.later()
+    assert [snapshot.path for snapshot in snapshots] == [b"/d", b"/e", b"/e"]
+    assert second not in snapshots
     assert "schedules failed" not in caplog.text
     assert not await scene.keep(0)
-    assert await scene.later() == kept
+    assert await scene.later() == snapshots
 
 
 async def test_a_schedule_pauses_in_the_trash(scene: Scene) -> None:
@@ -85,20 +87,20 @@ async def test_a_schedule_pauses_in_the_trash(scene: Scene) -> None:
     scene.ino = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755)))
     scene.volume = peer.attached.volume_id
     assert not await scene.keep(1)
-    kept = await scene.later()
+    snapshots = await scene.later()
     assert not (await scene.call(ops.RemoveTree(peer.root, b"d", False, ops.ROOT))).errno
-    assert (await scene.later(), len(kept)) == (kept, 1)
+    assert (await scene.later(), len(snapshots)) == (snapshots, 1)
     assert scene.store.get(keys.schedule(scene.volume, scene.ino)) is not None
 
 
-async def test_a_schedule_ends_with_its_directory_or_its_volume(scene: Scene) -> None:
-    kept = await scene.later()
+async def test_a_schedule_is_removed_with_its_directory_or_volume(scene: Scene) -> None:
+    snapshots = await scene.later()
     assert not await scene.keep(1, scene.peer.root)
     assert not (await scene.peer.change(rmdir=pb.RmDir(parent=scene.peer.root, name=b"d"))).errno
     await until(lambda: scene.store.get(keys.inode(scene.ino)) is None)
     assert invariants.check(scene.store) == []
-    assert await scene.later(7 * 24 - 4) == kept
-    hold = ops.HoldSnapshot(scene.volume, kept[0].number, "job", False, ops.ROOT)
+    assert await scene.later(7 * 24 - 4) == snapshots
+    hold = ops.HoldSnapshot(scene.volume, snapshots[0].number, "job", False, ops.ROOT)
     await scene.call(hold)
     assert len(await scene.later()) == 1
     await scene.call(ops.HoldSnapshot(scene.volume, hold.number, "job", True, ops.ROOT))
@@ -109,20 +111,20 @@ async def test_a_schedule_ends_with_its_directory_or_its_volume(scene: Scene) ->
     assert not [*scene.store.scan(keys.SCHEDULE), *scene.store.scan(keys.SNAPSHOT)]
 
 
-async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failing_schedule_is_reported_and_does_not_block_others(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     assert not await scene.keep(1, scene.peer.root)
     ino_of(await scene.peer.create(b".snapshots"))
     assert [await scene.keep(1, scene.peer.root), await scene.keep(1001)] == [errno.EEXIST, errno.EINVAL]
     assert len(await scene.later(0)) == len(await scene.later(0)) == 1
     assert caplog.text.count("snapshot schedules failed") == 1
     server = scene.harness.server
-    (told,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
-    assert f"inode {scene.peer.root} in volume" in told
-    assert ".snapshots" in told
+    (warning,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
+    assert f"inode {scene.peer.root} in volume" in warning
+    assert ".snapshots" in warning
     await scene.later()
     scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001
-    found = await scrape(server)
-    assert (found.values("keelfs_snapshot_schedule_overdue_seconds"), found.values("keelfs_snapshots")) == ([3 * 3600], [2])
+    metrics = await scrape(server)
+    assert (metrics.values("keelfs_snapshot_schedule_overdue_seconds"), metrics.values("keelfs_snapshots")) == ([3 * 3600], [2])
     await scene.rename(b".snapshots", b"other")
     await scene.later()
     assert not scene.leader.background.schedules.overdue
@@ -132,28 +134,28 @@ async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scen
 async def test_only_undo_snapshots_without_a_hold_expire(scene: Scene) -> None:
     assert not await scene.keep(0)
     for name, period in ((b"before-restore-mine", ""), (b"before-restore-1", UNDO), (b"before-restore-2", UNDO)):
-        made = await scene.peer.change(create_snapshot=pb.CreateSnapshot(ino=scene.ino, name=name, period=period))
-    await scene.call(ops.HoldSnapshot(scene.volume, made.snapshot, "job", False, ops.ROOT))
+        reply = await scene.peer.change(create_snapshot=pb.CreateSnapshot(ino=scene.ino, name=name, period=period))
+    await scene.call(ops.HoldSnapshot(scene.volume, reply.snapshot, "job", False, ops.ROOT))
     assert len(await scene.later(7 * 24 - 1)) == 3
-    assert [one.name for one in await scene.later()] == [b"before-restore-mine", b"before-restore-2"]
+    assert [snapshot.name for snapshot in await scene.later()] == [b"before-restore-mine", b"before-restore-2"]
 
 
 async def test_a_snapshot_waits_for_leaseholders(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, answered = asyncio.Event(), asyncio.Event()
+    report_requested, report_received = asyncio.Event(), asyncio.Event()
 
     async def reported(*_: object) -> None:
-        asked.set()
-        await answered.wait()
+        report_requested.set()
+        await report_received.wait()
 
     monkeypatch.setattr(type(scene.leader.leases), "reported", reported)
-    turn = asyncio.create_task(scene.later())
-    await until(asked.is_set)
+    schedule_round = asyncio.create_task(scene.later())
+    await until(report_requested.is_set)
     assert not catalog.of_directory(scene.store, scene.volume, scene.ino)
-    answered.set()
-    assert len(await turn) == 1
+    report_received.set()
+    assert len(await schedule_round) == 1
 
 
-async def test_the_leader_starts_the_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_leader_starts_the_schedule_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "INTERVAL_S", 0.01)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
@@ -162,7 +164,7 @@ async def test_the_leader_starts_the_task(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("is_logged", [False, True])
-async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_path: Path, is_logged: bool) -> None:
+async def test_a_scheduled_snapshot_is_created_exactly_once_across_a_failover(tmp_path: Path, is_logged: bool) -> None:
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         old = Scene(nodes["n1"], peer, peer.root)
@@ -170,20 +172,18 @@ async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_
         await peer.send(pb.ClientFrame(detach=True))
         await peer.ending()
         nodes.log.quorum = False
-        turn = asyncio.create_task(old.later(0))
+        schedule_round = asyncio.create_task(old.later(0))
         await until(lambda: nodes.log.pending)
         nodes.log.quorum = True
         nodes.log.lead("n2", keep=is_logged)
-        assert len(await turn) == is_logged
+        assert len(await schedule_round) == is_logged
         new = Scene(nodes["n2"], peer, peer.root)
         (first,) = await new.later(0)
         assert (await new.later())[0] == first
 
 
 @pytest.mark.full
-async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_promoted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_mirror_runs_no_schedules_or_backups_until_promoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[schedules.Schedules] = []
 
     async def run(task: schedules.Schedules) -> None:
@@ -191,10 +191,10 @@ async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_p
         await asyncio.Event().wait()
 
     async def back_up(harness: Harness) -> int:
-        """Returns the number of the backups' snapshots."""
+        """Run a backup, and return the number of snapshots that backups keep."""
         async with harness.admin_stub() as stub:
-            made = await stub.RunBackup(admin_pb2.RunBackupRequest(volume="vol"))
-        assert made.name
+            backup = await stub.RunBackup(admin_pb2.RunBackupRequest(volume="vol"))
+        assert backup.name
         volume = peer.attached.volume_id
         return len(list(catalog.numbers(harness.server.store, volume, peer.root, catalog.Scope.BACKUP)))
 
@@ -219,7 +219,7 @@ async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_p
         assert await old.later() == [first]
         new = Scene(copy, peer, old.ino)
         assert await new.later(0) == [first]
-        assert [one.number > first.number for one in await new.later()] == [False, True]
+        assert [snapshot.number > first.number for snapshot in await new.later()] == [False, True]
         assert first not in await new.later()
         assert await back_up(copy) == 2
         assert invariants.check(new.store) == []

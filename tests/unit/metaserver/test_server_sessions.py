@@ -1,4 +1,4 @@
-"""sessions.py with a clock of the test's: expiry, resumption, the wait after a start."""
+"""The session table with a fake clock: expiry, resumption, and waiting for clients after a restart."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.kit.servers.bare_stream import bare_stream
 from tests.unit.metaserver.instant_log import Bench
 
 
-async def table(bench, **config):
+async def make_volume_and_sessions(bench, **config):
     await bench.make_volume()
-    return make(bench, **config)
+    return make_sessions(bench, **config)
 
 
-def make(bench, **config):
+def make_sessions(bench, **config):
     owner = SessionOwner()
     vars(owner).update({name: config.pop(name) for name in list(config) if hasattr(owner, name)})
     sessions = Sessions(
@@ -35,16 +35,16 @@ def make(bench, **config):
     return sessions
 
 
-async def opened(bench, sessions, secret=b""):
+async def open_session(bench, sessions, secret=b""):
     live = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt", secret)
-    sessions.spoke(live)
+    sessions.record_contact(live)
     return live
 
 
-async def test_only_the_right_secret_on_the_right_volume_resumes():
+async def test_resuming_a_session_requires_its_secret_and_volume():
     bench = Bench()
-    sessions = await table(bench)
-    live = await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench)
+    live = await open_session(bench, sessions)
     assert sessions.resume(live.id, live.secret, live.volume) is live
     for secret, volume, *ending in [
         (b"t" * 32, live.volume, End.PERMISSION_DENIED, "wrong-secret"),
@@ -57,12 +57,12 @@ async def test_only_the_right_secret_on_the_right_volume_resumes():
     assert sessions.resume(live.id, live.secret, live.volume) is live
 
 
-async def test_sessions_do_not_expire_because_the_server_was_stopped():
+async def test_a_server_pause_does_not_count_toward_session_expiry():
     bench = Bench()
-    sessions = await table(bench)
-    live, other = await opened(bench, sessions), await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench)
+    live, other = await open_session(bench, sessions), await open_session(bench, sessions)
     bench.now_s += 20
-    sessions.spoke(other)
+    sessions.record_contact(other)
     bench.now_s += 500
     sessions.forgive(500)
     assert (sessions.silent_s(live), sessions.silent_s(other)) == (20, 0)
@@ -70,19 +70,19 @@ async def test_sessions_do_not_expire_because_the_server_was_stopped():
     assert len(sessions) == 2
     bench.now_s += 41
     await sessions.sweep()
-    assert [left.id for left in sessions] == [other.id]
+    assert [session.id for session in sessions] == [other.id]
 
 
-async def test_expiry_is_logged_and_told():
+async def test_session_expiry_is_logged_and_the_client_is_notified():
     bench = Bench()
     closed = []
-    sessions = await table(bench, on_closed=closed.append)
-    live, other = await opened(bench, sessions), await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench, on_closed=closed.append)
+    live, other = await open_session(bench, sessions), await open_session(bench, sessions)
     stream = bare_stream(volume=live.volume, session=live.id)
     sessions.connect(live, stream)
     bench.now_s += 59
     await sessions.sweep()
-    sessions.spoke(other)
+    sessions.record_contact(other)
     assert not closed
     bench.now_s += 2
     await sessions.sweep()
@@ -96,10 +96,10 @@ async def test_expiry_is_logged_and_told():
     assert (await bench.change(live.id, ops.AllocateIds(1, 1))).errno
 
 
-async def test_a_session_that_cannot_be_closed_stays_and_is_tried_again():
+async def test_a_failed_session_close_is_retried():
     bench = Bench()
-    sessions = await table(bench)
-    live = await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench)
+    live = await open_session(bench, sessions)
     bench.now_s += 61
     bench.log.error = OutcomeUnknown("disk gone")
     await sessions.sweep()
@@ -109,78 +109,78 @@ async def test_a_session_that_cannot_be_closed_stays_and_is_tried_again():
     assert sessions.get(live.id) is None
 
 
-async def test_after_a_start_every_session_has_a_full_ttl_to_come_back():
+async def test_after_a_restart_every_session_has_a_full_ttl_to_reconnect():
     bench = Bench()
-    before = await table(bench)
-    one, two = await opened(bench, before), await opened(bench, before)
+    before = await make_volume_and_sessions(bench)
+    returning, absent = await open_session(bench, before), await open_session(bench, before)
     bench.now_s += 500
-    back = []
-    sessions = make(bench, on_all_back=lambda: back.append(bench.now_s))
+    all_back_calls = []
+    sessions = make_sessions(bench, on_all_back=lambda: all_back_calls.append(bench.now_s))
     sessions.load(reads.sessions(bench.store))
     bench.now_s += 59
     await sessions.sweep()
-    live = sessions.resume(one.id, one.secret, one.volume)
+    live = sessions.resume(returning.id, returning.secret, returning.volume)
     sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
     sessions.listed(live)
-    assert not back
+    assert not all_back_calls
     bench.now_s += 2
     await sessions.sweep()
-    assert sessions.get(two.id) is None
-    assert sessions.get(one.id) is live
-    assert back == [bench.now_s]
+    assert sessions.get(absent.id) is None
+    assert sessions.get(returning.id) is live
+    assert all_back_calls == [bench.now_s]
 
 
-async def test_a_client_that_only_attaches_is_awaited_for_one_ttl():
-    bench, back = Bench(), []
-    one = await opened(bench, await table(bench))
-    sessions = make(bench, on_all_back=lambda: back.append(True))
+async def test_the_leader_waits_one_ttl_for_a_client_that_never_lists_its_open_files():
+    bench, all_back_calls = Bench(), []
+    session = await open_session(bench, await make_volume_and_sessions(bench))
+    sessions = make_sessions(bench, on_all_back=lambda: all_back_calls.append(True))
     sessions.load(reads.sessions(bench.store))
     for expected in ([], [True]):
-        live = sessions.resume(one.id, one.secret, one.volume)
+        live = sessions.resume(session.id, session.secret, session.volume)
         sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
         bench.now_s += 40
         await sessions.sweep()
-        assert back == expected
-    assert sessions.get(one.id) is live
+        assert all_back_calls == expected
+    assert sessions.get(session.id) is live
 
 
-async def test_without_sessions_all_are_back_at_once():
+async def test_a_new_leader_without_sessions_does_not_wait_for_clients():
     bench = Bench()
-    back = []
-    sessions = await table(bench, on_all_back=lambda: back.append(True))
+    all_back_calls = []
+    sessions = await make_volume_and_sessions(bench, on_all_back=lambda: all_back_calls.append(True))
     sessions.load([])
-    assert back == [True]
+    assert all_back_calls == [True]
 
 
-async def test_sessions_are_bounded():
+async def test_the_number_of_sessions_is_limited():
     bench = Bench()
-    sessions = await table(bench, sessions_max=1)
-    live = await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench, sessions_max=1)
+    live = await open_session(bench, sessions)
     with pytest.raises(AttachRefused) as refused:
-        await opened(bench, sessions)
+        await open_session(bench, sessions)
     assert refused.value.ending[:2] == (End.RESOURCE_EXHAUSTED, "too-many-sessions")
     await sessions.close(live, expired=False)
-    await opened(bench, sessions)
+    await open_session(bench, sessions)
 
 
-async def test_a_client_that_got_no_answer_gets_the_same_session_again():
+async def test_a_retried_attach_gets_the_same_session():
     bench = Bench()
-    sessions = await table(bench)
+    sessions = await make_volume_and_sessions(bench)
     volume, secret = bench.volume, b"c" * 32
     first = await sessions.open(volume.id, volume.root, "host:/mnt", secret)
     assert first.secret == secret
     both = await asyncio.gather(*(sessions.open(volume.id, volume.root, "host:/mnt", b"d" * 32) for _ in range(2)))
     assert both[0] is both[1]
     assert await sessions.open(volume.id, volume.root, "host:/mnt", secret) is first
-    sessions.spoke(first)
+    sessions.record_contact(first)
     assert await sessions.open(volume.id, volume.root, "host:/mnt", secret) is not first
     assert len(sessions) == 3
 
 
-async def test_a_client_that_loses_its_first_stream_has_a_whole_time_to_live():
-    """In a crowd, it may need longer than ten seconds for the next one."""
+async def test_a_client_that_loses_its_first_stream_has_a_full_ttl_to_reconnect():
+    """In a crowd, a client may need more than ten seconds to open its next stream."""
     bench = Bench()
-    sessions = await table(bench)
+    sessions = await make_volume_and_sessions(bench)
     unused = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
     bench.now_s += sessions.ttl_s - 1
     await sessions.sweep()
@@ -190,20 +190,20 @@ async def test_a_client_that_loses_its_first_stream_has_a_whole_time_to_live():
     assert (list(sessions), len(sessions.dormant)) == ([], 0)
 
 
-async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_them_come_back():
+async def test_sessions_of_a_lost_link_are_extended_while_its_mounts_reconnect():
     bench = Bench()
-    sessions = await table(bench, sessions_max=200)
-    *early, late, crashed = [await opened(bench, sessions) for _ in range(102)]
-    for one in (*early, late):
-        sessions.cut_off(one)
+    sessions = await make_volume_and_sessions(bench, sessions_max=200)
+    *early, late, crashed = [await open_session(bench, sessions) for _ in range(102)]
+    for session in (*early, late):
+        sessions.cut_off(session)
     bench.now_s += sessions.ttl_s
-    for one in early:
-        sessions.connect(one, bare_stream(volume=one.volume, session=one.id))
+    for session in early:
+        sessions.connect(session, bare_stream(volume=session.volume, session=session.id))
     bench.now_s += 1
     await sessions.sweep()
     assert (sessions.get(late.id), sessions.get(crashed.id)) == (late, None)
     bench.now_s += 2 * RETURNING_S
-    sessions.forgive(2 * RETURNING_S)  # nobody could come back while the leader was stopped
+    sessions.forgive(2 * RETURNING_S)  # no mount could reconnect while the leader was paused
     await sessions.sweep()
     assert sessions.get(late.id) is late
     bench.now_s += RETURNING_S
@@ -211,30 +211,30 @@ async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_the
     assert sessions.get(late.id) is None
 
 
-async def test_a_slow_return_and_an_abandoned_attach_cost_no_session():
-    """An overloaded cluster took back only 25 mounts a second."""
+async def test_slow_reconnects_and_an_abandoned_attach_expire_no_session():
+    """Regression: an overloaded cluster accepted only 25 reconnecting mounts per second."""
     bench = Bench()
-    sessions = await table(bench, sessions_max=500, ttl_s=4.0)
-    unlucky, *others = [await opened(bench, sessions) for _ in range(400)]
-    for one in (unlucky, *others):
-        sessions.cut_off(one)
+    sessions = await make_volume_and_sessions(bench, sessions_max=500, ttl_s=4.0)
+    unlucky, *others = [await open_session(bench, sessions) for _ in range(400)]
+    for session in (unlucky, *others):
+        sessions.cut_off(session)
     unlucky.accept(Attach(process=1, search=2))
     sessions.connect(unlucky, stream := bare_stream(volume=unlucky.volume, session=unlucky.id))
     sessions.disconnect(unlucky, stream)
-    for at, one in enumerate(others):
+    for index, session in enumerate(others):
         bench.now_s += 1 / 25
-        sessions.connect(one, bare_stream(volume=one.volume, session=one.id))
-        for back in others[:at]:
-            sessions.spoke(back)
+        sessions.connect(session, bare_stream(volume=session.volume, session=session.id))
+        for reconnected in others[:index]:
+            sessions.record_contact(reconnected)
         await sessions.sweep()
     assert len(sessions) == 400
 
 
-async def test_mounts_that_trickle_back_do_not_keep_a_dead_one_alive(monkeypatch):
+async def test_slowly_reconnecting_mounts_do_not_keep_a_dead_session_alive(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.sessions.EXTENSION_S", 1000)
     bench = Bench()
-    sessions = await table(bench)
-    dead, slow = await opened(bench, sessions), await opened(bench, sessions)
+    sessions = await make_volume_and_sessions(bench)
+    dead, slow = await open_session(bench, sessions), await open_session(bench, sessions)
     sessions.cut_off(dead)
     sessions.cut_off(slow)
     bench.now_s += sessions.ttl_s + EXTENSION_MAX_S + 1
@@ -243,27 +243,27 @@ async def test_mounts_that_trickle_back_do_not_keep_a_dead_one_alive(monkeypatch
     assert list(sessions) == [slow]
 
 
-async def test_when_the_table_is_full_abandoned_sessions_make_room():
+async def test_a_full_session_table_evicts_abandoned_sessions():
     bench = Bench()
     needed = set()
-    sessions = await table(bench, sessions_max=3, is_needed=lambda one: one.id in needed)
-    first, second, third = [await opened(bench, sessions) for _ in range(3)]
+    sessions = await make_volume_and_sessions(bench, sessions_max=3, is_needed=lambda session: session.id in needed)
+    first, second, third = [await open_session(bench, sessions) for _ in range(3)]
     needed.add(first.id)
     sessions.connect(third, bare_stream(volume=third.volume, session=third.id))
     with pytest.raises(AttachRefused):
-        await opened(bench, sessions)  # nobody was silent for long enough
+        await open_session(bench, sessions)  # no session has been idle for long enough
     bench.now_s += IDLE_S + 1
-    fourth = await opened(bench, sessions)
-    assert {one.id for one in sessions} == {first.id, third.id, fourth.id}
+    fourth = await open_session(bench, sessions)
+    assert {session.id for session in sessions} == {first.id, third.id, fourth.id}
     assert reads.session(bench.store, second.id).dormant
     with pytest.raises(AttachRefused):
-        await opened(bench, sessions)
+        await open_session(bench, sessions)
 
 
 @pytest.mark.full
 async def test_a_thousand_abandoned_sessions_do_not_block_new_ones():
     bench = Bench()
-    sessions = await table(bench, sessions_max=100, is_needed=lambda one: False)
+    sessions = await make_volume_and_sessions(bench, sessions_max=100, is_needed=lambda session: False)
     for _ in range(1000):
         await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
     assert len(sessions) == 100

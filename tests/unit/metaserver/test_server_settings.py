@@ -1,4 +1,4 @@
-"""The settings of a volume, and when a server is short of space."""
+"""Volume settings, and the detection of low disk space on a server."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
 from keelfs.protos import dump_pb2
 
 
-def test_a_volume_can_be_loaded_with_every_setting_that_it_may_have_got():
+def test_loading_a_dump_accepts_every_volume_setting():
     classes = {"prices": {"COLD": 0.5}, "write_classes": ["COLD"]}
     settings = dict.fromkeys(CHANGEABLE | NOTED) | json.loads(fill('{"store": "s3://bucket"}', "u1")) | classes
     load = beginning("copy", dump_pb2.Header(settings_json=json.dumps(settings)).SerializeToString())
     assert {name: json.loads(load.settings_json)[name] for name in classes} == classes
 
 
-def test_defaults_are_filled_in():
+def test_missing_volume_settings_get_their_defaults():
     assert json.loads(fill('{"store": "s3://bucket/prefix?endpoint=http://127.0.0.1:9000&region=eu"}', "u1")) == {
         "store": "s3://bucket/prefix?endpoint=http://127.0.0.1:9000&region=eu",
         "block_bytes": 4 << 20,
@@ -40,7 +40,7 @@ def test_defaults_are_filled_in():
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("", "store is missing"),
         ("[1]", "JSON object"),
@@ -65,24 +65,24 @@ def test_defaults_are_filled_in():
         ("x" * 70_000, "limit"),
     ],
 )
-def test_settings_that_are_not_good_are_refused_in_words(text, says):
-    with pytest.raises(SettingsError, match=says):
+def test_invalid_settings_are_refused_with_a_reason(text, message):
+    with pytest.raises(SettingsError, match=message):
         fill(text, "u1")
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "-a", "a b", "ä", "a" * 64, "a\n"])
-def test_volume_names_are_simple(name):
+def test_invalid_volume_names_are_refused(name):
     with pytest.raises(SettingsError):
         check_volume_name(name)
     assert check_volume_name("Home-2_x.y") == "Home-2_x.y"
 
 
 class WatchedDisk:
-    """It is the server's `pressure` and `store` too."""
+    """A fake disk under a `SpaceWatch`. It also stands in for the server's `pressure` and `store`."""
 
     def __init__(self):
         self.free, self.full_reason, self.used_bytes = 10**12, "", 1000
-        self.said = []
+        self.reported_reasons = []
         self.watch = SpaceWatch(Mock(config=Mock(reserve_bytes=640), pressure=self, store=self))
 
     def stat(self):
@@ -91,29 +91,29 @@ class WatchedDisk:
     def look(self):
         with patch("keelfs.metaserver.background.space.free_bytes", return_value=self.free):
             if self.watch.look():
-                self.said.append(self.watch.reason)
+                self.reported_reasons.append(self.watch.reason)
 
 
-def test_space_is_short_below_the_reserve_and_over_only_well_above_it():
+def test_a_space_shortage_begins_below_the_reserve_and_ends_well_above_it():
     disk = WatchedDisk()
     for free, short in [(640, False), (639, True), (641, True), (649, True), (650, False), (641, False)]:
         disk.free = free
         disk.look()
         assert (disk.watch.reason is not None) == short, free
-    assert [reason is None for reason in disk.said] == [False, True]
+    assert [reason is None for reason in disk.reported_reasons] == [False, True]
 
 
 def test_a_full_store_is_short_of_space():
     disk = WatchedDisk()
     disk.full_reason = "map full"
     disk.look()
-    assert "map full" in disk.said[0]
+    assert "map full" in disk.reported_reasons[0]
 
 
-def test_deletions_end_a_shortage_although_the_file_of_the_state_does_not_shrink():
+def test_deletions_end_a_space_shortage_although_the_state_file_does_not_shrink():
     disk = WatchedDisk()
     disk.free = 600
     disk.look()
     disk.used_bytes -= 50
     disk.look()
-    assert [reason is None for reason in disk.said] == [False, True]
+    assert [reason is None for reason in disk.reported_reasons] == [False, True]

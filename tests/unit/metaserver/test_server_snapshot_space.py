@@ -19,17 +19,17 @@ from tests.kit.waiting import until
 async def test_removals_stop_before_snapshots_fill_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_space, "INTERVAL_S", 0.01)
     async with serving(tmp_path) as harness:
-        peer, leader, looks = await harness.peer(), harness.server.leader_state, []
+        peer, leader, space_checks = await harness.peer(), harness.server.leader_state, []
         await harness.make_volume("plain")
         plain = await harness.peer(volume="plain")
-        for one, name in ((peer, b"a"), (peer, b"b"), (plain, b"a")):
-            ino_of(await one.change(mkdir=pb.MkDir(parent=one.root, name=name, mode=0o755)))
+        for client, name in ((peer, b"a"), (peer, b"b"), (plain, b"a")):
+            ino_of(await client.change(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
         numbers = [
             (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=name))).snapshot for name in (b"1", b"2")
         ]
-        monkeypatch.setattr(space, "free_bytes", lambda _: looks.append(1) or 4096)  # room for one inode
+        monkeypatch.setattr(space, "free_bytes", lambda _: space_checks.append(1) or 4096)  # room for one inode
         leader.space_short("a test says so")
-        await until(lambda: len(looks) > 1)  # at least one is for the free space
+        await until(lambda: len(space_checks) > 1)  # at least one of these calls checks the free space
 
         assert not (await peer.change(rmdir=pb.RmDir(parent=peer.root, name=b"a"))).errno
         await until(lambda: not leader.writes.may_save)
@@ -51,6 +51,6 @@ async def test_metrics_show_what_a_deleted_snapshot_still_keeps(tmp_path: Path, 
         number = (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=b"v1"))).snapshot
         ino_of(await peer.change(removexattr=pb.RemoveXattr(ino=peer.root, name=b"user.a")))
         assert not (await peer.change(delete_snapshot=pb.DeleteSnapshot(number=number))).errno
-        found = await scrape(harness.server)
-    assert (found("keelfs_snapshots"), found("keelfs_snapshots_deleting")) == (0, 1)
-    assert 1000 <= found.values("keelfs_snapshots_kept_bytes")[0] < 1100
+        metrics = await scrape(harness.server)
+    assert (metrics("keelfs_snapshots"), metrics("keelfs_snapshots_deleting")) == (0, 1)
+    assert 1000 <= metrics.values("keelfs_snapshots_kept_bytes")[0] < 1100

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 # --- attach ---------------------------------------------------------------------------------------------------------
 
 
-async def test_attach_names_the_session_the_root_and_the_settings(tmp_path):
+async def test_attach_returns_the_session_the_root_and_the_settings(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         attached = peer.attached
@@ -35,8 +35,8 @@ async def test_attach_names_the_session_the_root_and_the_settings(tmp_path):
 async def test_attach_to_a_subdirectory_roots_the_session_there(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
-        made = await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"sub", mode=0o755))
-        assert (await harness.peer(subdir=b"sub")).root == ino_of(made)
+        reply = await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"sub", mode=0o755))
+        assert (await harness.peer(subdir=b"sub")).root == ino_of(reply)
 
 
 @pytest.mark.full
@@ -50,31 +50,33 @@ async def test_attach_to_a_subdirectory_roots_the_session_there(tmp_path):
         ({"session": 4711, "secret": b"x"}, End.NOT_FOUND, "no-session"),
     ],
 )
-async def test_attach_is_refused(tmp_path, fields, code, reason):
+async def test_an_invalid_attach_is_refused_with_its_reason(tmp_path, fields, code, reason):
     async with serving(tmp_path) as harness:
         first = await harness.peer()
         assert not (await first.create(b"file")).errno
         stranger = harness.stranger()
         attach = meta_pb2.Attach(**({"volume": "vol", "protocol": 1} | fields))
         await stranger.send(meta_pb2.ClientFrame(attach=attach))
-        told = await stranger.ending()
-        assert told[:2] == (code, reason)
-        assert told[2]
+        ending = await stranger.ending()
+        assert ending[:2] == (code, reason)
+        assert ending[2]
         assert not (await first.lookup(b"file")).errno
 
 
 async def test_a_newer_stream_replaces_the_older(tmp_path):
     async with serving(tmp_path) as harness:
         first = await harness.peer()
-        again = await harness.peer(session=first.attached.session, secret=first.attached.secret)
-        assert again.attached.resumed
+        second = await harness.peer(session=first.attached.session, secret=first.attached.secret)
+        assert second.attached.resumed
         assert (await first.ending())[:2] == (End.ABORTED, "replaced")
-        assert not (await again.create(b"f")).errno
+        assert not (await second.create(b"f")).errno
 
 
 @pytest.mark.parametrize(("old", "new", "reason"), [(7, 7, "replaced"), (7, 9, "taken-over")])
 async def test_a_replaced_stream_learns_whether_another_process_has_the_session(tmp_path, old, new, reason):
-    """The client has not used the first stream, so even the same search may attach again: an answer may be stuck on its way."""
+    """The client has not used the first stream, so even the same search may attach again: the first reply may be stuck in
+    transit.
+    """
     async with serving(tmp_path) as harness:
         first = await harness.peer(process=old, search=1)
         await harness.peer(session=first.attached.session, secret=first.attached.secret, process=new, search=1)
@@ -83,8 +85,10 @@ async def test_a_replaced_stream_learns_whether_another_process_has_the_session(
 
 @pytest.mark.full
 @pytest.mark.parametrize(("process", "search", "resumes"), [(7, 1, True), (7, 2, True), (6, 9, True), (7, 2, False)])
-async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_path, process, search, resumes):
-    """It would end the stream and close the open files. A first attach would open a second session."""
+async def test_a_stale_attach_does_not_disturb_the_live_session(tmp_path, process, search, resumes):
+    """If accepted, a stale resume would close the stream and its open files, and a stale first attach would open a second
+    session.
+    """
     async with serving(tmp_path) as harness:
         peer = await harness.peer(new_secret=(secret := b"s" * 32), process=7, search=2)
         ino, number = ino_of(await peer.create(b"open")), peer.attached.session
@@ -129,24 +133,24 @@ async def test_one_frame_carries_changes_and_reads(tmp_path):
         assert all(int.from_bytes(entry.attr[:8], "little") == entry.ino for entry in page.entries)
 
 
-async def test_inline_slices_come_back_with_open(tmp_path):
+async def test_open_returns_inline_slices(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
         allocation = await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=10))
         assert allocation.id_count == 10
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=allocation.first_id, size=5, len=5, data=b"hello")
-        done = await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
-        assert ATTR.unpack(done.attr)[1:3] == (5, 8)
-        opened = await peer.read(open=meta_pb2.Open(ino=ino, want_slices=True))
-        assert [(e.pos, e.len, e.slice, e.inline) for e in opened.extents] == [(0, 5, allocation.first_id, True)]
-        assert [(d.slice, d.data) for d in opened.inline_data] == [(allocation.first_id, b"hello")]
+        commit_reply = await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
+        assert ATTR.unpack(commit_reply.attr)[1:3] == (5, 8)
+        open_reply = await peer.read(open=meta_pb2.Open(ino=ino, want_slices=True))
+        assert [(e.pos, e.len, e.slice, e.inline) for e in open_reply.extents] == [(0, 5, allocation.first_id, True)]
+        assert [(d.slice, d.data) for d in open_reply.inline_data] == [(allocation.first_id, b"hello")]
         read = await peer.read(read_slices=meta_pb2.ReadSlices(ino=ino, first_chunk=0, chunks=64))
-        assert list(read.extents) == list(opened.extents)
+        assert list(read.extents) == list(open_reply.extents)
 
 
 @pytest.mark.full
-async def test_large_listing_comes_in_frames_that_fit(tmp_path):
+async def test_large_listings_are_split_across_frames(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         await peer.ask(
@@ -172,7 +176,7 @@ def _inodes(peer):
     return {(n.inval_inode.ino, n.inval_inode.data) for n in peer.notes if n.HasField("inval_inode")}
 
 
-async def test_the_other_session_hears_of_a_name_that_it_looked_up_in_vain(tmp_path):
+async def test_a_create_invalidates_another_sessions_negative_lookup(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()
         assert (await b.lookup(b"f")).errno == errno.ENOENT
@@ -181,7 +185,7 @@ async def test_the_other_session_hears_of_a_name_that_it_looked_up_in_vain(tmp_p
         assert not a.notes
 
 
-async def test_who_never_looked_hears_nothing(tmp_path):
+async def test_a_session_gets_no_invalidation_for_what_it_never_read(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()
         watched = ino_of(await a.create(b"watched"))
@@ -197,7 +201,7 @@ async def test_who_never_looked_hears_nothing(tmp_path):
 # --- open files that lose their name --------------------------------------------------------------------------------
 
 
-async def test_an_open_file_lives_until_it_is_released(tmp_path):
+async def test_an_unlinked_open_file_exists_until_it_is_released(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()
         ino = ino_of(await a.create(b"f"))
@@ -208,21 +212,21 @@ async def test_an_open_file_lives_until_it_is_released(tmp_path):
             await a.change(allocate_ids=meta_pb2.AllocateIds(kind=1, count=1))
         assert not (await b.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await b.send(meta_pb2.ClientFrame(released=[ino]))
-        await _gone(b, ino)
+        await _wait_until_reaped(b, ino)
 
 
-async def test_a_closed_session_holds_nothing(tmp_path):
+async def test_closing_a_session_releases_its_open_files(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()
         ino = ino_of(await b.create(b"f"))
         await a.unlink(b"f")
         assert not (await a.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await b.send(meta_pb2.ClientFrame(detach=True))
-        await _gone(a, ino)
+        await _wait_until_reaped(a, ino)
 
 
 @pytest.mark.full
-async def test_after_a_restart_nothing_is_reaped_until_all_are_back(tmp_path):
+async def test_after_a_restart_no_orphan_is_reaped_until_all_sessions_resume(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()
         ino = ino_of(await b.create(b"f"))
@@ -238,10 +242,10 @@ async def test_after_a_restart_nothing_is_reaped_until_all_are_back(tmp_path):
         await a2.create(b"and another")
         assert not (await b2.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await b2.send(meta_pb2.ClientFrame(released=[ino]))
-        await _gone(a2, ino)
+        await _wait_until_reaped(a2, ino)
 
 
-async def _gone(peer, ino):
+async def _wait_until_reaped(peer, ino):
     async def is_reaped():
         return (await peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno == errno.ENOENT
 
@@ -259,20 +263,22 @@ async def test_a_change_sent_again_after_a_restart_returns_its_first_result(tmp_
         unlink = meta_pb2.Unlink(parent=first.root, name=b"g")
         assert (await first.change(seq=2, unlink=unlink)).errno == errno.ENOENT
     async with serving(tmp_path, volume=False) as harness:
-        again = await harness.peer(session=first.attached.session, secret=first.attached.secret)
-        assert again.attached.resumed
-        assert not (await again.change(seq=3, mkdir=meta_pb2.MkDir(parent=again.root, name=b"g", mode=0o755))).errno
-        assert ino_of(await again.change(seq=1, create=create)) == ino
-        assert (await again.change(seq=2, unlink=unlink)).errno == errno.ENOENT
-        assert (await again.change(seq=4, create=create)).errno == errno.EEXIST
-        assert (await again.lookup(b"f")).errno == 0
+        resumed_peer = await harness.peer(session=first.attached.session, secret=first.attached.secret)
+        assert resumed_peer.attached.resumed
+        assert not (
+            await resumed_peer.change(seq=3, mkdir=meta_pb2.MkDir(parent=resumed_peer.root, name=b"g", mode=0o755))
+        ).errno
+        assert ino_of(await resumed_peer.change(seq=1, create=create)) == ino
+        assert (await resumed_peer.change(seq=2, unlink=unlink)).errno == errno.ENOENT
+        assert (await resumed_peer.change(seq=4, create=create)).errno == errno.EEXIST
+        assert (await resumed_peer.lookup(b"f")).errno == 0
 
 
 # --- bad input ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("attached", [False, True])
-async def test_garbage_ends_its_own_stream_only(tmp_path, attached):
+async def test_a_malformed_frame_closes_only_its_own_stream(tmp_path, attached):
     async with serving(tmp_path) as harness:
         good = await harness.peer()
         bad = await harness.peer() if attached else harness.stranger()
@@ -306,7 +312,7 @@ async def test_a_second_attach_ends_the_stream(tmp_path):
         assert (await peer.ending())[:2] == (End.INVALID_ARGUMENT, "bad-frame")
 
 
-async def test_too_many_requests_in_a_frame(tmp_path):
+async def test_a_frame_with_too_many_requests_closes_the_stream(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         requests = [meta_pb2.Request(id=n) for n in range(wire.REQUESTS_MAX + 1)]
@@ -316,13 +322,13 @@ async def test_too_many_requests_in_a_frame(tmp_path):
         assert "4097 requests" in detail
 
 
-async def test_refusals_leave_the_stream_and_the_state_alone(tmp_path):
+async def test_refused_requests_leave_the_stream_open_and_the_state_unchanged(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         root = peer.root
         ino = ino_of(await peer.create(b"f"))
         slices = [meta_pb2.NewSlice(chunk=0, pos=0, slice=1, size=1, len=1)] * 1025
-        refused = [
+        cases = [
             ({"create": meta_pb2.Create(parent=root, name=b"x" * 256)}, errno.ENAMETOOLONG),
             ({"create": meta_pb2.Create(parent=root, name=b"x" * 100_000)}, errno.ENAMETOOLONG),
             ({"symlink": meta_pb2.SymLink(parent=root, name=b"s", target=b"x" * 4096)}, errno.ENAMETOOLONG),
@@ -334,7 +340,7 @@ async def test_refusals_leave_the_stream_and_the_state_alone(tmp_path):
             ({"finish_deletes": meta_pb2.FinishDeletes(slices=range(4097))}, errno.E2BIG),
             ({"unlink": meta_pb2.Unlink(parent=2**64 - 1, name=b"x")}, errno.ENOENT),
         ]
-        for op, expected in refused:
+        for op, expected in cases:
             assert (await peer.change(**op)).errno == expected, op
         assert (await peer.change(seq=0, create=meta_pb2.Create(parent=root, name=b"x"))).errno == errno.EINVAL
         assert (await peer.read(resolve=meta_pb2.ResolvePath(path=b"x" * 5000))).errno == errno.ENAMETOOLONG
@@ -352,7 +358,7 @@ async def test_an_unknown_operation_is_enosys(tmp_path):
         assert (await peer.ask([unknown]))[0].errno == errno.ENOSYS
 
 
-async def test_an_inode_of_another_volume_is_out_of_reach(tmp_path):
+async def test_an_inode_of_another_volume_is_enoent(tmp_path):
     async with serving(tmp_path) as harness:
         await harness.make_volume("other")
         a, b = await harness.peer(), await harness.peer(volume="other")
@@ -376,7 +382,7 @@ async def test_deleted_slices_are_assigned_once_and_finished(tmp_path):
         assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
         await peer.unlink(b"f")
         await peer.send(meta_pb2.ClientFrame(released=[ino]))
-        await _gone(peer, ino)
+        await _wait_until_reaped(peer, ino)
         assigned = (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions
         assert [(d.slice, d.size, d.volume_id) for d in assigned] == [(first, 1 << 20, peer.attached.volume_id)]
         assert not (await other.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions

@@ -22,8 +22,8 @@ HOUR_S = 3600
 DAY_S = 86400
 
 
-class Parts:
-    """What a leadership has of it. Another one on the same bench is the next leader's."""
+class LeaderParts:
+    """A leader's sweeper, orphans and open files. A second instance on the same bench acts as the next leader."""
 
     def __init__(self, bench, pace=None):
         self.bench = bench
@@ -40,7 +40,7 @@ class Parts:
             task.cancel()
 
     def nlink(self, ino):
-        """None when it is gone."""
+        """Return the link count of `ino`, or None if the inode no longer exists."""
         try:
             return reads.getattr(self.bench.store, ino).nlink
         except FsError:
@@ -66,7 +66,7 @@ async def running(allowed=True, **options):
     await bench.make_volume()
     session = await bench.open_session()
     bench.writes.call_any = lambda op: bench.change(session, op)
-    parts = Parts(bench, **options)
+    parts = LeaderParts(bench, **options)
     if allowed:
         parts.sweeper.allow()
     try:
@@ -88,7 +88,7 @@ async def remove(parts, *, skip_trash=True):
     return result
 
 
-async def test_a_removed_tree_goes_in_steps(monkeypatch):
+async def test_a_removed_tree_is_deleted_in_steps(monkeypatch):
     monkeypatch.setattr(sweeper, "STEP", 10)
     async with running() as parts:
         await make_tree(parts, 35)
@@ -97,7 +97,7 @@ async def test_a_removed_tree_goes_in_steps(monkeypatch):
         assert len(parts.steps) >= 4
 
 
-async def test_files_that_are_not_open_are_not_spared_after_a_promotion():
+async def test_after_a_promotion_closed_files_are_swept_without_becoming_orphans():
     async with running() as parts:
         await parts.bench.writes.call(ops.Fence(1, "new", "there:1", 0, b""))
         await parts.bench.writes.call(ops.EndMirror("own"))
@@ -107,7 +107,7 @@ async def test_files_that_are_not_open_are_not_spared_after_a_promotion():
         assert not any(isinstance(op, ops.Reap) for op in parts.bench.log.applied)
 
 
-async def test_open_files_stay_until_they_are_closed():
+async def test_the_sweeper_keeps_open_files_until_they_are_closed():
     async with running(allowed=False) as parts:
         top, files = await make_tree(parts, 3)
         parts.holds.add(7, files[1])
@@ -120,7 +120,7 @@ async def test_open_files_stay_until_they_are_closed():
         await settle(lambda: parts.nlink(files[1]) is None)
 
 
-async def test_with_very_many_open_files_all_go_by_way_of_the_orphans(monkeypatch):
+async def test_with_too_many_open_files_the_sweeper_orphans_every_file(monkeypatch):
     monkeypatch.setattr(sweeper, "HELD_MAX", 1)
     async with running() as parts:
         _, files = await make_tree(parts, 3)
@@ -132,7 +132,7 @@ async def test_with_very_many_open_files_all_go_by_way_of_the_orphans(monkeypatc
         assert parts.steps[0].spare_all
 
 
-async def test_old_trash_goes_by_the_logs_time_and_the_next_leader_goes_on(monkeypatch):
+async def test_trash_expires_by_log_time_and_the_next_leader_continues_the_sweep(monkeypatch):
     monkeypatch.setattr(sweeper, "STEP", 2)
     async with running() as parts:
         bench = parts.bench
@@ -149,13 +149,13 @@ async def test_old_trash_goes_by_the_logs_time_and_the_next_leader_goes_on(monke
         await asyncio.sleep(0)
         assert any(parts.nlink(ino) == 1 for ino in files), "it was interrupted"
         bench.log.error = None
-        heir = Parts(bench)
-        heir.sweeper.allow()
-        await settle(lambda: heir.inodes == 2)  # the root and .trash
-        heir.end()
+        next_leader = LeaderParts(bench)
+        next_leader.sweeper.allow()
+        await settle(lambda: next_leader.inodes == 2)  # the root and .trash
+        next_leader.end()
 
 
-async def test_a_step_that_the_log_refuses_is_tried_again():
+async def test_a_failed_sweep_step_is_retried():
     async with running() as parts:
         await make_tree(parts, 3)
         await remove(parts)
@@ -179,7 +179,7 @@ async def test_only_an_open_in_a_tree_that_is_being_removed_is_refused():
         await until(lambda: parts.inodes == 2)
 
 
-async def test_volumes_take_turns(monkeypatch):
+async def test_the_sweeper_alternates_between_volumes(monkeypatch):
     monkeypatch.setattr(sweeper, "STEP", 2)
     monkeypatch.setattr(sweeper, "TURN_STEPS", 2)
     async with running(allowed=False) as parts:

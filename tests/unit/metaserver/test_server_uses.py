@@ -1,4 +1,4 @@
-"""What the servers make of reported reads: how little they log, what grants allow, and the way from a mirror."""
+"""Reports of reads on the servers: their size in the log, what grants allow, and forwarding from a mirror."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from tests.kit.waiting import until
 
 @pytest.fixture
 def logged(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The reports that enter the log. The leader's day stands still."""
-    found, submit = list[bytes](), Writes.submit
+    """Collect the read reports that enter the log, and freeze the leader's current day."""
+    reports, submit = list[bytes](), Writes.submit
 
     def recording(self, item, request, *rest, **options) -> None:
         if item.op.declared.kind == "note_reads":
-            found.append(request)
+            reports.append(request)
         submit(self, item, request, *rest, **options)
 
     monkeypatch.setattr(Writes, "submit", recording)
     for module in ("inode.use_pages", "lifecycle.uses"):
         monkeypatch.setattr(f"keelfs.core.{module}.day_at", lambda _: 7)
-    return found
+    return reports
 
 
-async def read(peer: Peer, inodes: list[int]) -> None:
+async def report_reads(peer: Peer, inodes: list[int]) -> None:
     """Report reads as a new client does."""
 
     async def change(request: pb.Request) -> None:
@@ -62,13 +62,13 @@ async def test_shuffled_epochs_log_each_file_once(tmp_path: Path, logged: list[b
     async with serving(tmp_path, session_ttl_s=3600) as harness:  # these peers do not renew their sessions
         peer, files = await harness.peer(), list[int]()
         for first in range(1, count, 1000):
-            made = {seq: pb.MkNod(parent=peer.root, name=b"%d" % seq, mode=0o100644) for seq in range(first, first + 1000)}
-            files += map(ino_of, await peer.ask([pb.Request(seq=n, mknod=m) for n, m in made.items()], acked_seq=first - 1))
+            mknods = {seq: pb.MkNod(parent=peer.root, name=b"%d" % seq, mode=0o100644) for seq in range(first, first + 1000)}
+            files += map(ino_of, await peer.ask([pb.Request(seq=n, mknod=m) for n, m in mknods.items()], acked_seq=first - 1))
         readers = [await harness.peer() for _ in range(nodes)]
         for epoch in range(3):
             random.Random(epoch).shuffle(files)
             for number, reader in enumerate(readers):
-                await read(reader, files[number::nodes])
+                await report_reads(reader, files[number::nodes])
         store = harness.server.store
         assert all(map(UseMap(store, peer.attached.volume_id).day, files))
         assert len(logged) == nodes
@@ -91,26 +91,31 @@ async def test_a_read_only_grant_marks_only_what_it_may_read(
 
         for ino in (outside.file, foreign.file, secret, 1 << 40, 2**64 - 1):
             reports = [pb.NoteReads(inodes=[own.file], atime_ns=1 << 62, used=[ino] * count) for count in (1, 17, 18, 2000)]
-            answers = [await reader.change(note_reads=one) for one in reports]
-            assert [(one.errno, one.affected) for one in answers] == [(0, 0), (0, 0), (errno.E2BIG, 0), (errno.E2BIG, 0)]
-        await read(root, [foreign.file, own.dir, 1 << 40])
+            answers = [await reader.change(note_reads=report) for report in reports]
+            assert [(answer.errno, answer.affected) for answer in answers] == [
+                (0, 0),
+                (0, 0),
+                (errno.E2BIG, 0),
+                (errno.E2BIG, 0),
+            ]
+        await report_reads(root, [foreign.file, own.dir, 1 << 40])
         assert not logged
 
         spread = [ino_of(await root.create(b"f", await mkdir(root, b"%d" % n, own.top))) for n in range(12)]
         monkeypatch.setattr(guard, "REACH", 2)
-        await read(reader, [own.file, own.link, outside.file, *spread])
+        await report_reads(reader, [own.file, own.link, outside.file, *spread])
         assert all(map(uses.day, [own.file, own.link, *spread]))
         assert not uses.day(outside.file)
 
 
-async def test_a_read_in_a_snapshot_counts_for_the_live_file_and_saves_nothing(tmp_path: Path) -> None:
+async def test_a_snapshot_read_marks_the_live_file_and_saves_no_old_version(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
         peer, store = await harness.peer(), harness.server.store
-        made = await sample(peer, b"d")
-        assert not (await peer.change(create_snapshot=pb.CreateSnapshot(ino=made.top, name=b"s", path=b"/d"))).errno
+        tree = await sample(peer, b"d")
+        assert not (await peer.change(create_snapshot=pb.CreateSnapshot(ino=tree.top, name=b"s", path=b"/d"))).errno
         reader = await harness.peer(subdir=b"d@s")
-        await read(reader, [ino_of(await reader.lookup(b"file"))])
-        assert UseMap(store, peer.attached.volume_id).day(made.file)
+        await report_reads(reader, [ino_of(await reader.lookup(b"file"))])
+        assert UseMap(store, peer.attached.volume_id).day(tree.file)
         assert not [*store.scan(keys.VERSION), *store.scan(keys.CHANGED)]
 
 
@@ -118,9 +123,9 @@ async def test_reads_at_a_mirror_reach_the_source(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(progress_reports, "REPORT_S", 0.02)
     async with sites(tmp_path, "far") as (source, far):
         peer = await source.peer()
-        made, uses = await sample(peer, b"d"), UseMap(source.server.store, peer.attached.volume_id)
+        tree, uses = await sample(peer, b"d"), UseMap(source.server.store, peer.attached.volume_id)
         await equal(source, far)
-        await read(await far.peer(), [made.link])
-        await read(await far.peer(consistency=pb.LOCAL), [made.file])
-        await until(lambda: uses.day(made.file) and uses.day(made.link))
+        await report_reads(await far.peer(), [tree.link])
+        await report_reads(await far.peer(consistency=pb.LOCAL), [tree.file])
+        await until(lambda: uses.day(tree.file) and uses.day(tree.link))
         await equal(source, far)

@@ -1,4 +1,4 @@
-"""wire.py: what goes in comes out, what does not belong is refused, nothing else is raised."""
+"""Wire encoding: valid messages round-trip, and invalid ones raise only the expected errors."""
 
 from __future__ import annotations
 
@@ -100,12 +100,12 @@ def client_ops(draw):
     if draw(st.booleans()):
         op = draw(COMMIT)
         request = meta_pb2.Request(id=1)
-        made = request.commit_slices
-        made.ino, made.mtime_ns, made.kill_priv, made.append = op.ino, op.mtime_ns, op.kill_priv, op.append
-        made.spills = op.spills
-        made.SetInParent()
+        commit = request.commit_slices
+        commit.ino, commit.mtime_ns, commit.kill_priv, commit.append = op.ino, op.mtime_ns, op.kill_priv, op.append
+        commit.spills = op.spills
+        commit.SetInParent()
         for s in op.slices:
-            made.slices.add(
+            commit.slices.add(
                 chunk=s.chunk, pos=s.pos, slice=s.slice, size=s.size, off=s.off, len=s.length, data=s.data, joins=s.joins
             )
         return "commit_slices", request, op
@@ -125,13 +125,13 @@ def client_ops(draw):
     kind = draw(st.sampled_from(sorted(OPS)))
     cls, fields = OPS[kind]
     values = {name: draw(strategy) for name, strategy in fields.items()}
-    sent = dict(values)
-    if "cred" in sent:
-        cred = sent["cred"]
-        sent["cred"] = meta_pb2.Cred(uid=cred.uid, gid=cred.gid, groups=cred.groups, skip_checks=cred.skip_checks)
-    if check := sent.get("checked"):
-        sent["checked"] = meta_pb2.OwnerCheck(uid=check.uid, gid=check.gid, clears_setgid=check.clears_setgid)
-    body = type(getattr(meta_pb2.Request(), kind))(**sent)
+    message_fields = dict(values)
+    if "cred" in message_fields:
+        cred = message_fields["cred"]
+        message_fields["cred"] = meta_pb2.Cred(uid=cred.uid, gid=cred.gid, groups=cred.groups, skip_checks=cred.skip_checks)
+    if check := message_fields.get("checked"):
+        message_fields["checked"] = meta_pb2.OwnerCheck(uid=check.uid, gid=check.gid, clears_setgid=check.clears_setgid)
+    body = type(getattr(meta_pb2.Request(), kind))(**message_fields)
     return kind, meta_pb2.Request(id=1, **{kind: body}), cls(**values)
 
 
@@ -204,12 +204,12 @@ SERVICE_OPS = st.one_of(
 )
 
 
-def test_a_message_with_other_fields_than_its_operation_gets_no_decoder():
+def test_a_decoder_requires_the_same_fields_in_message_and_operation():
     with pytest.raises(TypeError, match="different fields"):
         wire.copying_decoder(ops.Unlink, meta_pb2.RmDir.DESCRIPTOR)
 
 
-def test_a_declaration_cannot_leave_out_a_fact():
+def test_an_operation_declaration_requires_every_fact():
     facts = ops.Unlink.declared._asdict() | {"kind": "other"}
     for missing in facts.keys() - {"fallback"}:
         with pytest.raises(TypeError, match=missing):
@@ -224,22 +224,25 @@ def test_the_log_keeps_the_credentials_and_the_owner_check_of_a_service_operatio
 
 
 def test_every_message_has_an_operation():
-    sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_acknowledged"}
-    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_file", "run", "compact_chunk", "repack"}
+    change_kinds = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {
+        *QUERIES,
+        "await_acknowledged",
+    }
+    assert change_kinds == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_file", "run", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.READERS}
-    of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
-    of_service = {OPERATIONS[kind] for kind in log_format.READERS}
-    assert set(machine.OPS) == of_clients | of_service
-    assert of_clients <= set(cache_interest.INVALIDATIONS)
+    client_types = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
+    service_types = {OPERATIONS[kind] for kind in log_format.READERS}
+    assert set(machine.OPS) == client_types | service_types
+    assert client_types <= set(cache_interest.INVALIDATIONS)
 
 
 @pytest.mark.full
 @given(client_ops())
 def test_a_request_decodes_to_its_op(sample):
     kind, request, op = sample
-    again = meta_pb2.Request.FromString(request.SerializeToString())
-    assert again.WhichOneof("op") == kind
-    assert wire.CHANGES[kind].decode(getattr(again, kind)) == op
+    parsed_request = meta_pb2.Request.FromString(request.SerializeToString())
+    assert parsed_request.WhichOneof("op") == kind
+    assert wire.CHANGES[kind].decode(getattr(parsed_request, kind)) == op
 
 
 @pytest.mark.full
@@ -255,7 +258,7 @@ def test_a_log_entry_replays_as_it_was_proposed(samples, now_ns):
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_frame_or_a_frame_error(raw):
+def test_arbitrary_bytes_decode_as_a_frame_or_raise_frame_error(raw):
     try:
         requests = list(map(wire.decode_request, wire.decode_frame(raw).requests))
     except wire.FrameError:
@@ -267,7 +270,7 @@ def test_any_bytes_are_a_frame_or_a_frame_error(raw):
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_an_entry_or_corrupt(raw):
+def test_arbitrary_bytes_decode_as_an_entry_or_raise_corrupt_state(raw):
     try:
         log_format.decode_entry(1, raw)
     except CorruptState:
@@ -280,7 +283,7 @@ def inode(**fields) -> Inode:
 
 
 @given(atime=I64, allocated=st.integers(0, 2**57), ino=U64, xattr_list=st.integers(0, 65536))
-def test_attributes_keep_their_values(atime, allocated, ino, xattr_list):
+def test_encoded_attributes_keep_their_values(atime, allocated, ino, xattr_list):
     raw = wire.encode_attr(inode(ino=ino, atime_ns=atime, allocated=allocated, size=12345, xattr_list=xattr_list))
     fields = ATTR.unpack(raw)
     assert fields[0] == ino
@@ -291,18 +294,18 @@ def test_attributes_keep_their_values(atime, allocated, ino, xattr_list):
     assert (fields[20] & NO_XATTRS == 0) == (xattr_list > 0)
 
 
-def test_a_result_fills_what_it_has():
+def test_encode_result_sets_only_the_fields_that_the_result_has():
     frame = meta_pb2.ServerFrame()
     a, b = inode(ino=3), inode(ino=4)
     wire.encode_result(frame, 1, "create", ops.Result(inode=a, parent=b, existed=True))
     wire.encode_result(frame, 2, "rename", ops.Result(inode=a, parent=b, parent2=b, other=a))
     wire.encode_result(frame, 3, "allocate_ids", ops.Result(first=10, count=5))
     wire.encode_result(frame, 4, "mkdir", ops.Result(errno=errno.EEXIST, detail="caf\udce9"))
-    one, two, three, four = frame.responses
-    assert (one.attr, one.parent_attr, one.existed) == (wire.encode_attr(a), wire.encode_attr(b), True)
-    assert (two.parent2_attr, two.other_attr, two.existed) == (wire.encode_attr(b), wire.encode_attr(a), False)
-    assert (three.first_id, three.id_count, three.attr) == (10, 5, b"")
-    assert (four.id, four.errno, four.detail) == (4, errno.EEXIST, "caf\\udce9")
+    create, rename, allocate, mkdir = frame.responses
+    assert (create.attr, create.parent_attr, create.existed) == (wire.encode_attr(a), wire.encode_attr(b), True)
+    assert (rename.parent2_attr, rename.other_attr, rename.existed) == (wire.encode_attr(b), wire.encode_attr(a), False)
+    assert (allocate.first_id, allocate.id_count, allocate.attr) == (10, 5, b"")
+    assert (mkdir.id, mkdir.errno, mkdir.detail) == (4, errno.EEXIST, "caf\\udce9")
 
 
 @pytest.mark.parametrize(
@@ -330,23 +333,23 @@ def test_operations_that_are_too_large_do_not_enter_the_log(kind, body, expected
     assert refused.value.errno == expected
 
 
-def test_limits_themselves_pass():
+def test_requests_exactly_at_the_size_limits_are_accepted():
     wire.accept(meta_pb2.Request(create=meta_pb2.Create(name=b"x" * 4096)), "create")
     wire.accept(meta_pb2.Request(setxattr=meta_pb2.SetXattr(name=b"a" * 255, value=bytes(65536))), "setxattr")
 
 
-def test_the_enums_have_the_numbers_of_the_core() -> None:
-    for own, generated in (
+def test_protobuf_enums_match_the_values_in_the_core() -> None:
+    for core_enum, proto_enum in (
         (How, raft_pb2.SetPlace.Action),
         (Leave, raft_pb2.LeaveVolume.Step),
         (Receive, raft_pb2.ReceiveVolume.Step),
     ):
-        assert all(generated.Value(member.name) == member for member in own)
+        assert all(proto_enum.Value(member.name) == member for member in core_enum)
     assert all(meta_pb2.SnapshotScope.Value(f"SNAPSHOT_SCOPE_{scope.name}") == scope for scope in Scope)
     assert all(getattr(ops, f"QUOTA_{name}") == number for name, number in raft_pb2.SetQuota.Kind.items())
     assert (meta_pb2.ID_KIND_INODE, meta_pb2.ID_KIND_SLICE) == (ops.INODE_IDS, ops.SLICE_IDS)
     assert (meta_pb2.LOCK_KIND_RECORD, meta_pb2.LOCK_KIND_FLOCK) == (ops.LOCK_RECORD, ops.LOCK_FLOCK)
 
 
-def test_a_refusal_of_a_link_is_an_empty_link_frame() -> None:
+def test_a_link_refusal_decodes_as_an_empty_link_frame() -> None:
     assert meta_pb2.ServerFrame.END_FIELD_NUMBER not in link_pb2.LinkFrame.DESCRIPTOR.fields_by_number

@@ -1,4 +1,4 @@
-"""Shared leases at the leader: who gets a renewal, and how long a change waits for mounts that do not answer."""
+"""Shared leases at the leader: when they are renewed, and how long a change waits for unresponsive mounts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 class Reader(Peer):
-    """Acknowledges invalidations, unless it is silent."""
+    """A peer that acknowledges invalidations, unless `silent` is set."""
 
     silent = False
 
@@ -37,37 +37,39 @@ class Reader(Peer):
 
 
 async def reader(harness, **attach) -> Reader:
-    """A session that has looked "f" up."""
-    one = await harness.stranger(Reader).attach(acknowledges=True, **attach)
-    await one.lookup(b"f")
-    return one
+    """Attach a `Reader` and look up "f", so that the leader keeps a watch on that name."""
+    mount = await harness.stranger(Reader).attach(acknowledges=True, **attach)
+    await mount.lookup(b"f")
+    return mount
 
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The leaders' clock stands still, except where the test sets `now_s`."""
-    made, begin = SimpleNamespace(now_s=time.monotonic()), LeaderState.__init__
+    """Freeze the clock of every leader. The test advances it by setting `now_s`."""
+    fake_clock, real_init = SimpleNamespace(now_s=time.monotonic()), LeaderState.__init__
     monkeypatch.setattr(
-        LeaderState, "__init__", lambda it, has, **rest: begin(it, replace(has, clock=lambda: made.now_s), **rest)
+        LeaderState,
+        "__init__",
+        lambda state, resources, **rest: real_init(state, replace(resources, clock=lambda: fake_clock.now_s), **rest),
     )
-    return made
+    return fake_clock
 
 
 async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
     async with cluster(tmp_path) as nodes:
-        one = await reader(nodes["n1"])
-        await one.send(pb.ClientFrame(renew=True))
-        await one.until(lambda: "renewed" in one.order)
+        mount = await reader(nodes["n1"])
+        await mount.send(pb.ClientFrame(renew=True))
+        await mount.until(lambda: "renewed" in mount.order)
         nodes.log.quorum = False
-        await one.send(pb.ClientFrame(renew=True))
+        await mount.send(pb.ClientFrame(renew=True))
         await until(lambda: nodes.leader_state("n1").barrier.rounds, "the leader to ask the others")
         nodes.log.lead("n2")
-        await one.ending()
-        assert one.order.count("renewed") == 1
+        await mount.ending()
+        assert mount.order.count("renewed") == 1
 
 
 async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
-    """The mount may not have noticed, and answers from its caches."""
+    """The mount may not have noticed the disconnect, and may still answer from its caches."""
     monkeypatch.setattr(session_streams, "LEASE_S", 1.3)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
@@ -77,31 +79,31 @@ async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
         assert time.monotonic() - began_s >= 1.29
 
 
-async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(tmp_path, monkeypatch):
+async def test_a_change_does_not_wait_for_the_old_lease_of_a_reconnected_mount(tmp_path, monkeypatch):
     monkeypatch.setattr(session_streams, "LEASE_S", 1000)
     monkeypatch.setattr(session_streams, "CACHED_S", 0.01)
     async with serving(tmp_path) as harness:
-        author, gone = await harness.peer(), await reader(harness)
-        await gone.close()
-        making = asyncio.create_task(author.create(b"f"))
-        back = await harness.stranger(Reader).attach(
-            acknowledges=True, session=gone.attached.session, secret=gone.attached.secret
+        author, disconnected = await harness.peer(), await reader(harness)
+        await disconnected.close()
+        create_task = asyncio.create_task(author.create(b"f"))
+        reconnected = await harness.stranger(Reader).attach(
+            acknowledges=True, session=disconnected.attached.session, secret=disconnected.attached.secret
         )
-        assert not making.done()
-        await back.send(pb.ClientFrame(renew=True))
-        ino_of(await making)
+        assert not create_task.done()
+        await reconnected.send(pb.ClientFrame(renew=True))
+        ino_of(await create_task)
 
 
-async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(tmp_path, monkeypatch):
+async def test_a_content_change_is_answered_before_its_invalidations_are_acknowledged(tmp_path, monkeypatch):
     monkeypatch.setattr(session_streams, "LEASE_S", 1000)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
-        cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
-        assert not (await author.change(setattr=cut)).unacknowledged
+        truncate = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
+        assert not (await author.change(setattr=truncate)).unacknowledged
         other = await reader(harness)
         other.silent = True
-        assert (await author.change(setattr=cut)).unacknowledged
-        assert (await author.change(setattr=cut, seq=author.seq)).unacknowledged, "also when it is sent again"
+        assert (await author.change(setattr=truncate)).unacknowledged
+        assert (await author.change(setattr=truncate, seq=author.seq)).unacknowledged, "also when it is sent again"
         waiting = asyncio.create_task(author.read(await_acknowledged=pb.AwaitAcknowledged(seq=author.seq)))
         for _ in range(2):
             await author.lookup(b"unrelated")
@@ -111,28 +113,31 @@ async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(t
 
 
 @pytest.mark.full
-async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, clock):
+async def test_a_writer_waits_at_most_one_lease_period_for_many_silent_readers(tmp_path, clock):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         await author.create(b"f")
-        readers = [one for _ in range(40) for one in await asyncio.gather(*(reader(harness) for _ in range(25)))]
-        for one in readers[::10]:
-            one.silent = True
-        for one in readers[::20]:
-            await one.close()
-        answering = [one for one in readers if not one.silent]
-        removing = asyncio.create_task(author.unlink(b"f"))
+        readers = [mount for _ in range(40) for mount in await asyncio.gather(*(reader(harness) for _ in range(25)))]
+        for mount in readers[::10]:
+            mount.silent = True
+        for mount in readers[::20]:
+            await mount.close()
+        responsive_readers = [mount for mount in readers if not mount.silent]
+        unlink_task = asyncio.create_task(author.unlink(b"f"))
         # The leader also announces the number of sessions, at any moment.
-        await until(lambda: all(any(note.HasField("inval_entry") for note in one.notes) for one in answering), "invalidations")
-        lookups = [asyncio.ensure_future(one.lookup(b"f")) for one in answering]
-        await asyncio.gather(*(one.lookup(b"unrelated") for one in answering))
+        await until(
+            lambda: all(any(note.HasField("inval_entry") for note in mount.notes) for mount in responsive_readers),
+            "invalidations",
+        )
+        lookups = [asyncio.ensure_future(mount.lookup(b"f")) for mount in responsive_readers]
+        await asyncio.gather(*(mount.lookup(b"unrelated") for mount in responsive_readers))
         assert not any(lookup.done() for lookup in lookups)
-        assert not removing.done()
+        assert not unlink_task.done()
         clock.now_s += LEASE_S
-        assert not (await removing).errno
+        assert not (await unlink_task).errno
         assert all(response.errno for response in await asyncio.gather(*lookups))
-        await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
+        await asyncio.gather(*(mount.lookup(b"f") for mount in responsive_readers))  # they keep their streams
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
 
 
@@ -140,19 +145,19 @@ async def test_a_change_waits_for_the_lease_of_a_silent_mount(tmp_path, clock):
     async with serving(tmp_path) as harness:
         author, silent = await harness.peer(), await reader(harness)
         silent.silent = True
-        making = asyncio.create_task(author.create(b"f"))
+        create_task = asyncio.create_task(author.create(b"f"))
         await until(lambda: silent.notes, "the invalidation")
         clock.now_s += LEASE_S - 1
-        harness.server.leader_state.tables.acknowledgements.look()
+        harness.server.leader_state.tables.acknowledgements.check_deadlines()
         assert harness.server.leader_state.tables.acknowledgements.unfinished
         clock.now_s += 1
-        ino_of(await making)
+        ino_of(await create_task)
 
 
-async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, clock):
-    """L1."""
+async def test_a_new_leader_waits_for_the_old_leaders_leases_to_expire(tmp_path, clock):
+    """Checks invariant L1."""
     async with cluster(tmp_path) as nodes:
-        gone = (await reader(nodes["n1"])).attached
+        disconnected = (await reader(nodes["n1"])).attached
         nodes.log.lead("n2")
         await until(lambda: nodes.leader_state("n2"))
         state = nodes.leader_state("n2")
@@ -160,38 +165,38 @@ async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, 
             clock.now_s += step_s
             await state.sessions.sweep()
             state.leases.revoke_overdue()
-            assert bool(state.leases.grace(gone.volume_id)) == is_awaited
+            assert bool(state.leases.grace(disconnected.volume_id)) == is_awaited
 
 
 async def test_an_attach_that_is_repeated_gets_the_same_session(tmp_path):
     async with serving(tmp_path) as harness:
-        first, again = [(await harness.peer(acknowledges=True, new_secret=b"s" * 32)).attached for _ in range(2)]
-        assert (again.session, again.secret) == (first.session, first.secret)
+        first, second = [(await harness.peer(acknowledges=True, new_secret=b"s" * 32)).attached for _ in range(2)]
+        assert (second.session, second.secret) == (first.session, first.secret)
         assert (await harness.peer(session=first.session, secret=first.secret)).attached.resumed
 
 
-async def test_a_request_wakes_up_once_while_all_but_one_session_return(tmp_path, clock):
+async def test_a_request_in_the_grace_period_is_not_woken_for_each_returning_session(tmp_path, clock):
     async with cluster(tmp_path) as nodes:
         mounts = [(await reader(nodes["n1"])).attached for _ in range(5)]
         nodes.log.lead("n2")
         await nodes["n2"].peer()
         leases, volume, woken = nodes.leader_state("n2").leases, mounts[0].volume_id, []
         leases.wait(leases.grace(volume), lambda: woken.append(leases.grace(volume)))
-        for one in reversed(mounts[1:]):
-            leases.drop_session(one.session)
+        for mount in reversed(mounts[1:]):
+            leases.drop_session(mount.session)
         assert woken == [[(mounts[0].session, recalls.EVERYTHING)]]
         assert not leases.grace(volume, mounts[0].session)
 
 
-async def test_after_a_failover_a_change_of_contents_still_waits_for_a_mount_that_is_not_back(tmp_path):
+async def test_after_a_failover_a_content_change_waits_for_a_disconnected_mount(tmp_path):
     async with cluster(tmp_path) as nodes:
         author = await nodes["n1"].peer()
         await reader(nodes["n1"])
         nodes.log.lead("n2")
-        back = await nodes["n2"].peer(session=author.attached.session, secret=author.attached.secret)
-        await back.send_requests(pb.Request(id=99, await_acknowledged=pb.AwaitAcknowledged(seq=1)))
-        await back.read(confirm=pb.Confirm())
-        assert "r99" not in back.order
+        reconnected = await nodes["n2"].peer(session=author.attached.session, secret=author.attached.secret)
+        await reconnected.send_requests(pb.Request(id=99, await_acknowledged=pb.AwaitAcknowledged(seq=1)))
+        await reconnected.read(confirm=pb.Confirm())
+        assert "r99" not in reconnected.order
 
 
 async def test_info_and_status_show_shared_leases(tmp_path):

@@ -1,7 +1,8 @@
 """An operation costs about the same in a full table as in one that is a tenth full.
 
-The cost is the number of lines of KeelFS that the server's thread executes. A row fills its table, yields, and then does what
-is measured. `-s` prints the costs."""
+The cost is the number of lines of KeelFS that the server's thread executes. Each workload in `TABLES` fills its table, and then
+yields before each measured round. Run pytest with `-s` to print the costs.
+"""
 
 from __future__ import annotations
 
@@ -27,23 +28,28 @@ from tests.unit.metaserver.leased_scene import Mount, Scene, scene
 
 Steps = AsyncIterator[None]
 Fields = dict[str, Any]
-#: The cheapest round counts, because the server's timers can add to any one.
+#: Only the cheapest round counts, because the server's timers can add lines to any round.
 ROUNDS = 15
 
 
 async def change(mount: Mount, kind: str, messages: Iterable[Fields]) -> list[pb.Response]:
     requests = [pb.Request(seq=seq, **{kind: fields}) for seq, fields in enumerate(messages, mount.seq + 1)]
     mount.seq += len(requests)
-    responses = [response for at in range(0, len(requests), 200) for response in await mount.ask(requests[at : at + 200])]
+    responses = [
+        response for start in range(0, len(requests), 200) for response in await mount.ask(requests[start : start + 200])
+    ]
     assert not [response for response in responses if response.errno]
     return responses
 
 
 async def repeated(
-    kind: str, fields: Callable[[int, int, int], Fields], made: Scene, count: int, *, leases: bool = False
+    kind: str, fields: Callable[[int, int, int], Fields], setup: Scene, count: int, *, leases: bool = False
 ) -> Steps:
-    """The same request fills the table and is measured. `fields` gets a directory, a file in it, and a serial number."""
-    mount, parent = (made.mine, made.leased) if leases else (made.theirs, made.other)
+    """Fill a table by repeating one kind of request, and measure the last `ROUNDS` of them.
+
+    `fields` builds the request from a directory, a file in it, and a serial number.
+    """
+    mount, parent = (setup.mine, setup.leased) if leases else (setup.theirs, setup.other)
     message = partial(fields, parent, ino_of(await mount.create(b"subject", parent)))
     await change(mount, kind, map(message, range(count - ROUNDS)))
     for number in range(count - ROUNDS, count):
@@ -51,7 +57,7 @@ async def repeated(
         await change(mount, kind, [message(number)])
 
 
-def named(parent: int, _: int, number: int) -> Fields:
+def create_fields(parent: int, _: int, number: int) -> Fields:
     return {"parent": parent, "name": b"%d" % number, "mode": 0o755}
 
 
@@ -59,60 +65,60 @@ def lock(ino: int, owner: int, type_: int, first: int = 0, last: int = LAST) -> 
     return {"ino": ino, "owner": owner, "type": type_, "first": first, "last": last, "pid": 1, "wait": type_ != F_UNLCK}
 
 
-async def lock_queue(made: Scene, count: int) -> Steps:
-    """The holder unlocks, which grants the next request, and waits again."""
-    ino = ino_of(await made.theirs.create(b"subject"))
-    await change(made.theirs, "set_lock", [lock(ino, owner, F_WRLCK) for owner in range(count)])
+async def lock_queue(setup: Scene, count: int) -> Steps:
+    """In each round the lock's holder unlocks, which grants the lock to the next waiter, and then queues again."""
+    ino = ino_of(await setup.theirs.create(b"subject"))
+    await change(setup.theirs, "set_lock", [lock(ino, owner, F_WRLCK) for owner in range(count)])
     for owner in range(ROUNDS):
         yield
-        await change(made.theirs, "set_lock", [lock(ino, owner, F_UNLCK), lock(ino, owner, F_WRLCK)])
+        await change(setup.theirs, "set_lock", [lock(ino, owner, F_UNLCK), lock(ino, owner, F_WRLCK)])
 
 
-async def locked_files(made: Scene, count: int) -> Steps:
-    files = await change(made.theirs, "create", [named(made.other, 0, number) for number in range(count)])
-    await change(made.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK) for file in files[ROUNDS:]])
+async def locked_files(setup: Scene, count: int) -> Steps:
+    files = await change(setup.theirs, "create", [create_fields(setup.other, 0, number) for number in range(count)])
+    await change(setup.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK) for file in files[ROUNDS:]])
     for file in files[:ROUNDS]:
         yield
-        await change(made.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK)])
+        await change(setup.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK)])
 
 
-async def removals(made: Scene, count: int) -> Steps:
-    await change(made.theirs, "create", [named(made.other, 0, number) for number in range(count)])
+async def removals(setup: Scene, count: int) -> Steps:
+    await change(setup.theirs, "create", [create_fields(setup.other, 0, number) for number in range(count)])
     for number in range(ROUNDS):
         yield
-        await made.theirs.read(readdir={"ino": made.other, "limit": 8})
-        assert not (await made.theirs.lookup(b"%d" % number, made.other)).errno
-        await made.theirs.unlink(b"%d" % number, made.other)
+        await setup.theirs.read(readdir={"ino": setup.other, "limit": 8})
+        assert not (await setup.theirs.lookup(b"%d" % number, setup.other)).errno
+        await setup.theirs.unlink(b"%d" % number, setup.other)
 
 
-async def extents(made: Scene, count: int) -> Steps:
-    first = (await made.theirs.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first_id
+async def extents(setup: Scene, count: int) -> Steps:
+    first = (await setup.theirs.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first_id
 
     def fields(_: int, ino: int, number: int) -> Fields:
         return {"ino": ino, "slices": [{"pos": number, "slice": first + number, "size": 1, "len": 1}]}
 
-    async for _ in repeated("commit_slices", fields, made, count):
+    async for _ in repeated("commit_slices", fields, setup, count):
         yield
 
 
-async def below_snapshots(made: Scene, count: int) -> Steps:
-    await change(made.theirs, "create_snapshot", [{"ino": made.other, "name": b"%d" % number} for number in range(count)])
-    async for _ in repeated("create", named, made, ROUNDS):
+async def below_snapshots(setup: Scene, count: int) -> Steps:
+    await change(setup.theirs, "create_snapshot", [{"ino": setup.other, "name": b"%d" % number} for number in range(count)])
+    async for _ in repeated("create", create_fields, setup, ROUNDS):
         yield
 
 
-async def quotas(made: Scene, count: int) -> Steps:
-    leader = made.harness.server.leader_state
+async def quotas(setup: Scene, count: int) -> Steps:
+    leader = setup.harness.server.leader_state
     for uid in range(count):
         await leader.writes.call(ops.SetQuota(next(iter(leader.sessions)).volume, ops.QUOTA_USER, uid, Limits(soft_inodes=999)))
-    async for _ in repeated("create", named, made, ROUNDS):
+    async for _ in repeated("create", create_fields, setup, ROUNDS):
         yield
 
 
-async def sessions(made: Scene, count: int) -> Steps:
-    """A name with a low limit opens a session beside those of others."""
-    table = made.harness.server.leader_state.sessions
-    open_session = partial(table.open, next(iter(table)).volume, made.theirs.root, "test")
+async def sessions(setup: Scene, count: int) -> Steps:
+    """In each round an identity with a low session limit opens and closes a session, next to `count` sessions of others."""
+    table = setup.harness.server.leader_state.sessions
+    open_session = partial(table.open, next(iter(table)).volume, setup.theirs.root, "test")
     for _ in range(count):
         await open_session()
     for _ in range(ROUNDS):
@@ -130,7 +136,7 @@ async def dormant_sessions(_: Scene, count: int) -> Steps:
 
 
 async def watches(_: Scene, count: int) -> Steps:
-    """One stream loses its oldest watches and then leaves, beside the watches of another."""
+    """In each round one stream's oldest watches are selected and the stream is removed, while another has `count` watches."""
     table = WatchTable()
     for ino in range(count):
         table.watch_inode(1, ino)
@@ -145,7 +151,7 @@ async def watches(_: Scene, count: int) -> Steps:
 
 #: Each table's bound, or a count that would show a scan if the bound is too high for a test.
 TABLES: dict[str, tuple[int, Callable[[Scene, int], Steps]]] = {
-    "entries and open files": (2000, partial(repeated, "create", named)),
+    "entries and open files": (2000, partial(repeated, "create", create_fields)),
     "entries to list and remove": (2000, removals),
     "hard links": (2000, partial(repeated, "link", lambda parent, ino, n: {"ino": ino, "parent": parent, "name": b"%d" % n})),
     "xattrs": (XATTRS_MAX, partial(repeated, "setxattr", lambda _, ino, n: {"ino": ino, "name": b"user.%d" % n})),
@@ -157,7 +163,7 @@ TABLES: dict[str, tuple[int, Callable[[Scene, int], Steps]]] = {
     "waiting readers": (WAITERS_MAX, partial(repeated, "set_lock", lambda _, ino, n: lock(ino, n, F_RDLCK if n else F_WRLCK))),
     "waiting writers": (WAITERS_MAX, lock_queue),
     "locked files": (2000, locked_files),
-    "leases and claims": (2000, partial(repeated, "mkdir", named, leases=True)),
+    "leases and claims": (2000, partial(repeated, "mkdir", create_fields, leases=True)),
     "snapshots": (DIRECTORY_MAX, partial(repeated, "create_snapshot", lambda ino, _, n: {"ino": ino, "name": b"%d" % n})),
     "changes below snapshots": (DIRECTORY_MAX, below_snapshots),
     "quotas": (1000, quotas),
@@ -174,23 +180,23 @@ async def cheapest_round(steps: Steps) -> int:
         costs[-1] += event == "line"
         return trace if frame.f_globals.get("__name__", "").startswith("keelfs.") else None
 
-    before = sys.gettrace()
+    previous_trace = sys.gettrace()
     try:
         async for _ in steps:
             costs.append(0)
             sys.settrace(trace)
     finally:
-        sys.settrace(before)
+        sys.settrace(previous_trace)
     return min(costs)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("table", TABLES)
 async def test_the_cost_of_an_operation_does_not_grow_with_its_table(table: str, tmp_path: Path) -> None:
-    (bound, row), costs = TABLES[table], []
+    (bound, workload), costs = TABLES[table], []
     for count in (bound // 10, bound):
-        async with scene(tmp_path / str(count)) as made:
-            costs.append(await cheapest_round(row(made, count)))
+        async with scene(tmp_path / str(count)) as setup:
+            costs.append(await cheapest_round(workload(setup, count)))
     print(f"{table}: {costs[0]} lines at {bound // 10}, {costs[1]} at {bound}")
     assert costs[1] <= 1.3 * costs[0]
 

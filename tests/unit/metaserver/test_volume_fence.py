@@ -19,7 +19,7 @@ from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
 
 
-class There(NamedTuple):
+class Targets(NamedTuple):
     """Inodes of the other volume, and two of the session's own volume."""
 
     root: int
@@ -35,7 +35,7 @@ class There(NamedTuple):
 ENFORCED = pb.Cred()
 
 #: For every operation, requests that name inodes of the other volume.
-FOREIGN: dict[str, Callable[[There], list[Any]]] = {
+FOREIGN: dict[str, Callable[[Targets], list[Any]]] = {
     "lookup": lambda t: [pb.Lookup(parent=t.root, name=b"file", hold=True), pb.Lookup(parent=t.root, name=b"none")],
     "getattr": lambda t: [pb.GetAttr(ino=ino) for ino in (t.file, number_in(slot_of(t.snapshot), t.file), list_of(t.root))],
     "readlink": lambda t: [pb.ReadLink(ino=t.link)],
@@ -100,7 +100,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
 }
 
 #: Operations that are answered without an error, but do nothing and reveal nothing.
-HARMLESS: dict[str, Callable[[There], list[Any]]] = {
+HARMLESS: dict[str, Callable[[Targets], list[Any]]] = {
     "take_deletes": lambda t: [pb.TakeDeletes(limit=100)],
     "finish_deletes": lambda t: [pb.FinishDeletes(slices=[t.deleted])],
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
@@ -117,9 +117,9 @@ OWN = {"allocate_ids", "cancel_lock", "slice_urls", "probe_store", "join_group",
 OWN |= {"settle"}
 
 
-def test_the_tables_know_every_operation() -> None:
-    known = {field.name for field in pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields}
-    assert FOREIGN.keys() | HARMLESS.keys() | OWN == known, "say here how a new operation is kept to its session's volume"
+def test_every_operation_is_classified_for_the_volume_isolation_tests() -> None:
+    all_kinds = {field.name for field in pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields}
+    assert FOREIGN.keys() | HARMLESS.keys() | OWN == all_kinds, "say here how a new operation is kept to its session's volume"
 
 
 def state_of(harness: Harness, volume: int) -> dict[bytes, bytes]:
@@ -127,7 +127,7 @@ def state_of(harness: Harness, volume: int) -> dict[bytes, bytes]:
     return {key: value for key, value in store.full_scan() if volumes.of_key(store, key, value) == volume}
 
 
-async def fill(other: Peer, own: Peer) -> There:
+async def fill(other: Peer, own: Peer) -> Targets:
     file, own_file = ino_of(await other.create(b"file")), ino_of(await own.create(b"own"))
     link = ino_of(await other.change(symlink=pb.SymLink(parent=other.root, name=b"link", target=b"secret")))
     ino_of(await other.change(mkdir=pb.MkDir(parent=other.root, name=b"dir", mode=0o755)))
@@ -138,33 +138,34 @@ async def fill(other: Peer, own: Peer) -> There:
         slices = [pb.NewSlice(slice=number, size=4096, len=4096)]
         assert not (await other.change(commit_slices=pb.CommitSlices(ino=ino, slices=slices))).errno
     snapshot = (await other.change(create_snapshot=pb.CreateSnapshot(ino=other.root, name=b"v1"))).snapshot
-    return There(other.root, file, link, deleted, own.root, own_file, other.attached.volume_id, snapshot)
+    return Targets(other.root, file, link, deleted, own.root, own_file, other.attached.volume_id, snapshot)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", [*FOREIGN, *HARMLESS])
-async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None:
+async def test_an_operation_cannot_read_or_change_another_volume(tmp_path: Path, kind: str) -> None:
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
         number = (await harness.make_volume("other")).id
         peer, other = await harness.peer(), await harness.peer(volume="other")
-        there = await fill(other, peer)
+        targets = await fill(other, peer)
         leader_state = harness.server.leader_state
         assert leader_state is not None
         await other.close()
         await until(lambda: len(leader_state.tables.streams) == 1)  # only `peer` can add watches from now on
         before, watches = state_of(harness, number), leader_state.tables.interest.watches
         assert before
-        for message in (FOREIGN | HARMLESS)[kind](there):
+        for message in (FOREIGN | HARMLESS)[kind](targets):
             request = pb.Request(**{kind: message})
             answer = await (peer.change if kind in wire.CHANGES else peer.read)(**{kind: message})
             if kind in FOREIGN:
                 assert answer.errno == errno.ENOENT, (request, answer)
-            told = {field.name for field, _ in answer.ListFields()} - {"id", "errno", "detail", "lock"}
-            assert not told, answer
+            revealed_fields = {field.name for field, _ in answer.ListFields()} - {"id", "errno", "detail", "lock"}
+            assert not revealed_fields, answer
         assert state_of(harness, number) == before
         assert leader_state.tables.interest.watches == watches
         assert not any(
-            leader_state.tables.open_files.is_open(peer.attached.session, ino) for ino in (there.root, there.file, there.link)
+            leader_state.tables.open_files.is_open(peer.attached.session, ino)
+            for ino in (targets.root, targets.file, targets.link)
         )
 
 
@@ -173,13 +174,13 @@ async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) ->
     async with serving(tmp_path) as harness:
         await harness.make_volume("other")
         peer = await harness.peer()
-        there = await fill(await harness.peer(volume="other"), peer)
-        named = [there.file, there.own_file, *range(1 << 40, (1 << 40) + 100_000)]
-        back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret, open_inodes=named)
-        assert back.attached.resumed
+        targets = await fill(await harness.peer(volume="other"), peer)
+        open_inodes = [targets.file, targets.own_file, *range(1 << 40, (1 << 40) + 100_000)]
+        resumed_peer = await harness.peer(session=peer.attached.session, secret=peer.attached.secret, open_inodes=open_inodes)
+        assert resumed_peer.attached.resumed
         leader_state = harness.server.leader_state
         assert leader_state is not None
-        assert leader_state.tables.open_files.is_open(peer.attached.session, there.own_file)
+        assert leader_state.tables.open_files.is_open(peer.attached.session, targets.own_file)
         assert leader_state.tables.open_files.count_of_session(peer.attached.session) == 1
         stranger = harness.stranger()
         await stranger.send(
@@ -192,15 +193,15 @@ async def test_a_session_has_a_limited_number_of_open_files(tmp_path: Path, monk
     monkeypatch.setattr("keelfs.metaserver.session.open_files.HELD_MAX", 2)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
-        made = [ino_of(await peer.create(b"%d" % n)) for n in range(2)]
+        inodes = [ino_of(await peer.create(b"%d" % n)) for n in range(2)]
         assert (await peer.create(b"3")).errno == errno.ENFILE
         assert (await peer.lookup(b"3")).errno == errno.ENOENT
-        again = await peer.change(seq=2, create=pb.Create(parent=peer.root, name=b"1", mode=0o644))
-        assert ino_of(again) == made[1], "what had been done was refused when it was sent again"
-        assert not (await peer.read(open=pb.Open(ino=made[0]))).errno
+        retry = await peer.change(seq=2, create=pb.Create(parent=peer.root, name=b"1", mode=0o644))
+        assert ino_of(retry) == inodes[1], "what had been done was refused when it was sent again"
+        assert not (await peer.read(open=pb.Open(ino=inodes[0]))).errno
         assert (await peer.read(open=pb.Open(ino=peer.root))).errno == errno.ENFILE
         assert (await peer.read(lookup=pb.Lookup(parent=peer.root, name=b".", hold=True))).errno == errno.ENFILE
-        await peer.send(pb.ClientFrame(released=[made[0]]))
+        await peer.send(pb.ClientFrame(released=[inodes[0]]))
         assert not (await peer.read(open=pb.Open(ino=peer.root))).errno
 
 
@@ -211,16 +212,20 @@ async def test_a_session_has_a_limited_number_of_locks(tmp_path: Path, monkeypat
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
 
-        async def lock(at: int, type_: int = 1) -> int:
-            return int((await peer.change(set_lock=pb.SetLock(ino=ino, type=type_, first=2 * at, last=2 * at, owner=1))).errno)
+        async def lock(position: int, type_: int = 1) -> int:
+            return int(
+                (
+                    await peer.change(set_lock=pb.SetLock(ino=ino, type=type_, first=2 * position, last=2 * position, owner=1))
+                ).errno
+            )
 
         assert [await lock(0) for _ in range(40)] == [0] * 40, "the same lock was counted again"
-        taken = [await lock(at) for at in range(20)]
-        assert taken.count(0) in range(8, 13)
-        assert set(taken) == {0, errno.ENOLCK}
-        held = taken.count(0)
-        for at in range(held):
-            assert await lock(at, 2) == 0
+        errnos = [await lock(position) for position in range(20)]
+        assert errnos.count(0) in range(8, 13)
+        assert set(errnos) == {0, errno.ENOLCK}
+        locks_held = errnos.count(0)
+        for position in range(locks_held):
+            assert await lock(position, 2) == 0
 
         async def is_free() -> bool:
             return await lock(0) == 0
@@ -228,11 +233,13 @@ async def test_a_session_has_a_limited_number_of_locks(tmp_path: Path, monkeypat
         await until(is_free)  # the locks are counted again a second after the last count
 
 
-async def test_a_session_that_opened_too_much_at_once_can_come_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_creates_beyond_the_open_file_limit_still_fit_in_an_attach(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.open_files.HELD_MAX", 2)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         creates = [pb.Request(seq=n, create=pb.Create(parent=peer.root, name=b"%d" % n, mode=0o644)) for n in range(1, 9)]
-        assert not any(made.errno for made in await peer.ask(creates))
+        assert not any(reply.errno for reply in await peer.ask(creates))
         assert harness.server.leader_state.tables.open_files.count_of_session(peer.attached.session) > 2
         assert harness.server.config.in_flight_max <= wire.OPEN_INODES_MAX - HELD_MAX

@@ -60,13 +60,13 @@ def _fill(rng: random.Random, message: Any, inodes: list[int]) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", wire.CHANGES)
-def test_every_number_has_an_answer(kind: str) -> None:
+def test_extreme_numbers_in_a_request_never_crash_the_core(kind: str) -> None:
     rng = random.Random(kind)
-    refused = done = 0
+    refused = succeeded = 0
     for _ in range(ROUNDS // 20):
         world = World('{"inline_bytes": 4096}')
-        for kept in (e.INODE_IDS, e.SLICE_IDS):
-            world.do(e.AllocateIds(kept, 300))
+        for id_kind in (e.INODE_IDS, e.SLICE_IDS):
+            world.do(e.AllocateIds(id_kind, 300))
         file = world.do(e.Create(world.root, b"f", 0o644, 0, True, _ROOT)).inode
         assert file is not None
         world.do(e.MkDir(world.root, b"d", 0o755, 0, _ROOT))
@@ -80,6 +80,6 @@ def test_every_number_has_an_answer(kind: str) -> None:
                 refused += 1
                 continue
             wire.encode_result(meta_pb2.ServerFrame(), 1, kind, result)
-            refused, done = refused + bool(result.errno), done + (not result.errno)
+            refused, succeeded = refused + bool(result.errno), succeeded + (not result.errno)
         assert not list(check(world.txn))
-    assert refused + done == ROUNDS
+    assert refused + succeeded == ROUNDS

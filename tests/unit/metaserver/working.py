@@ -1,4 +1,4 @@
-"""What the tests' streams do."""
+"""Helpers that send common requests on a test peer's stream."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.kit.servers.stream_peer import Peer, ino_of
 
 
 async def report(peer: Peer, *, detach: bool = False, **fields: Any) -> None:
-    """Return when the server has handled the report."""
+    """Send a mount report, and wait until the server has handled it."""
     await peer.send(meta_pb2.ClientFrame(report=MountReport(**fields).SerializeToString(), detach=detach))
     await (peer.ending() if detach else peer.read(confirm=meta_pb2.Confirm()))
 
@@ -20,6 +20,6 @@ async def mkdir(peer: Peer, name: bytes, parent: int = 0) -> int:
 
 
 async def write(peer: Peer, parent: int, size: int) -> None:
-    """A file that takes so much space."""
+    """Create "file" in `parent`, and allocate `size` bytes for it."""
     ino = ino_of(await peer.create(b"file", parent))
     assert not (await peer.change(fallocate=meta_pb2.Fallocate(ino=ino, length=size))).errno

@@ -1,4 +1,4 @@
-"""The object format: what is encoded comes back, and a single flipped bit never does."""
+"""The object format: payloads round-trip, and every flipped bit is detected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _payload(size: int) -> bytes:
 
 @pytest.mark.full
 @given(sizes)
-def test_round_trip(size: int) -> None:
+def test_a_block_round_trips(size: int) -> None:
     payload = _payload(size)
     data = bytes(block.encode(payload, _block(len(payload))))
     assert len(data) == block.object_bytes(size)
@@ -39,7 +39,7 @@ def test_round_trip(size: int) -> None:
 
 @pytest.mark.full
 @given(sizes, st.data())
-def test_ranges_are_proved_alone(size: int, draw: st.DataObject) -> None:
+def test_a_segment_range_is_verified_without_the_rest_of_the_block(size: int, draw: st.DataObject) -> None:
     payload = _payload(size)
     data = bytes(block.encode(payload, _block(len(payload))))
     trailer = block.parse_trailer(data[size:], _block(size))
@@ -64,7 +64,7 @@ def test_no_flipped_bit_is_missed(size: int, draw: st.DataObject) -> None:
 
 @pytest.mark.full
 @given(sizes, st.integers(-5, 5).filter(bool))
-def test_another_size_is_refused(size: int, by: int) -> None:
+def test_an_object_of_the_wrong_size_is_refused(size: int, by: int) -> None:
     data = bytes(block.encode(_payload(size), _block(size)))
     with pytest.raises(BlockCorrupt):
         block.decode(data, _block(size + by if size + by > 0 else size + 1))
@@ -80,7 +80,7 @@ def test_the_payload_is_not_copied() -> None:
 
 
 @pytest.mark.parametrize("damaged", range(4))
-def test_one_checksum_call_still_names_the_damaged_segment(damaged: int) -> None:
+def test_a_checksum_error_names_the_damaged_segment(damaged: int) -> None:
     size = 3 * SEGMENT_BYTES + 7
     data = bytearray(block.encode(_payload(size), _block(size)))
     data[damaged * SEGMENT_BYTES + 1] ^= 1
@@ -90,24 +90,24 @@ def test_one_checksum_call_still_names_the_damaged_segment(damaged: int) -> None
 
 def test_unknown_flags_are_refused() -> None:
     data = bytearray(bytes(block.encode(b"hello", _block(5))))
-    at = len(data) - block.FOOTER.size + len(block.MAGIC) + 1
-    data[at] = 1
+    flags_offset = len(data) - block.FOOTER.size + len(block.MAGIC) + 1
+    data[flags_offset] = 1
     body = bytes(data[5:-4])
     data[-4:] = crc32c(body).to_bytes(4, "little")
     with pytest.raises(BlockCorrupt, match="newer"):
         block.decode(bytes(data), _block(5))
 
 
-def _known(hash_kind: int, crc: str) -> bytes:
-    """CRC32C("123456789") is e3069283."""
+def _golden_object(hash_kind: int, crc: str) -> bytes:
+    """Return the object for the payload "123456789", whose CRC32C is e3069283."""
     identity = hashlib.sha256(b"f00d").hexdigest()[:32] + "0700000000000000" + "03000000"
     footer = f"4b45454c424c4b0a 02 00 10 {hash_kind:02x} 09000000 09000000 {crc}"
     return b"123456789" + bytes.fromhex("839206e3" + identity + footer)
 
 
-def test_known_bytes() -> None:
-    """The format is on disks: it does not change by accident."""
-    data, hashes = _known(1, "cc6ebaf4"), blake3(b"123456789").digest()
+def test_the_encoding_matches_the_golden_bytes() -> None:
+    """Stored objects have this format, so it must not change by accident."""
+    data, hashes = _golden_object(1, "cc6ebaf4"), blake3(b"123456789").digest()
     assert block.encode(b"123456789", _block(9)) == data
     assert block.prove(data, _block(9)) == (hashlib.sha256(hashes + data[9:]).digest(), hashes)
 
@@ -115,32 +115,32 @@ def test_known_bytes() -> None:
 @pytest.mark.parametrize("kind", [0, 2])
 @pytest.mark.parametrize("use", [block.decode, block.prove])
 def test_an_unknown_kind_of_hash_is_refused(kind: int, use: Callable[[bytes, BlockId], object]) -> None:
-    data = _known(kind, "")
+    data = _golden_object(kind, "")
     with pytest.raises(BlockCorrupt, match=f"hashes of kind {kind}"):
         use(data + crc32c(data[9:]).to_bytes(4, "little"), _block(9))
 
 
 @pytest.mark.parametrize(
-    ("other", "why"),
+    ("other", "message"),
     [
         (BlockId("f00d", 7, 2, 9), "holds block 3 of slice 7, not block 2 of slice 7"),
         (BlockId("f00d", 8, 3, 9), "holds block 3 of slice 7, not block 3 of slice 8"),
         (BlockId("beef", 7, 3, 9), "of another volume"),
     ],
 )
-def test_another_blocks_object_is_refused(other: BlockId, why: str) -> None:
+def test_another_blocks_object_is_refused(other: BlockId, message: str) -> None:
     data = bytes(block.encode(b"123456789", _block(9)))
-    with pytest.raises(BlockCorrupt, match=why):
+    with pytest.raises(BlockCorrupt, match=message):
         block.decode(data, other)
 
 
-def test_version_1_is_refused_by_name() -> None:
-    """What KeelFS wrote before objects said which block they hold."""
+def test_a_version_1_object_is_refused_with_its_version_in_the_error() -> None:
+    """Version 1 objects did not record which block they hold."""
     data = b"123456789" + bytes.fromhex("839206e3" + "4b45454c424c4b0a" + "01001000" + "09000000" * 2 + "1178b8f7")
     with pytest.raises(BlockCorrupt, match="format version 1, and this keelfs reads version 2"):
         block.decode(data, _block(9))
 
 
-def test_empty_and_huge_are_refused() -> None:
+def test_an_empty_payload_is_refused() -> None:
     with pytest.raises(ValueError, match="a block holds"):
         block.encode(b"", _block(0))

@@ -1,4 +1,4 @@
-"""Copying blocks between stores, and knowing from a listing what is there."""
+"""Copying blocks between stores, and finding the complete slices from a listing."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_block_is_copied_once_and_verified() -> None:
     assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.COPIED
 
 
-def test_damage_is_not_copied_and_absence_is_told() -> None:
+def test_damaged_and_missing_blocks_are_reported_and_not_copied() -> None:
     source, target = MemoryStore(), MemoryStore()
     [key] = put(source, 1, 1000)
     source.damage(key, 77)
@@ -53,7 +53,7 @@ def test_damage_is_not_copied_and_absence_is_told() -> None:
     assert not target.objects
 
 
-def test_another_blocks_object_is_not_copied_and_not_left() -> None:
+def test_a_misplaced_object_is_not_copied_and_a_deep_copy_replaces_it() -> None:
     source, target = MemoryStore(), MemoryStore()
     [key], [other] = put(source, 1, 1000), put(source, 2, 1000)
     good = source.objects[key]
@@ -64,7 +64,7 @@ def test_another_blocks_object_is_not_copied_and_not_left() -> None:
     assert target.objects[key] == good
 
 
-def test_the_pace_is_kept_by_all_threads_together() -> None:
+def test_the_rate_limit_is_shared_by_all_threads() -> None:
     slept: list[float] = []
     pace = Pace(1000, clock=lambda: 0.0, sleep=slept.append)
     threads = [threading.Thread(target=pace.take, args=(500,)) for _ in range(5)]
@@ -75,20 +75,20 @@ def test_the_pace_is_kept_by_all_threads_together() -> None:
     assert sorted(slept) == [0.5, 1.0, 1.5, 2.0]
 
 
-def test_an_inventory_knows_what_is_whole() -> None:
-    chance = random.Random(3)
+def test_an_inventory_has_only_complete_slices() -> None:
+    rng = random.Random(3)
     store = MemoryStore()
-    sizes = {number: chance.choice([1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK, 12 * BLOCK]) for number in range(1, 400)}
-    part = set()
+    sizes = {number: rng.choice([1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK, 12 * BLOCK]) for number in range(1, 400)}
+    incomplete = set()
     for number, size in sizes.items():
-        skip = chance.randrange(-(-size // BLOCK)) if chance.random() < 0.3 else -1
+        skip = rng.randrange(-(-size // BLOCK)) if rng.random() < 0.3 else -1
         put(store, number, size, skip)
         if skip >= 0:
-            part.add(number)
-    torn = max(sizes.keys() - part)
+            incomplete.add(number)
+    torn = max(sizes.keys() - incomplete)
     key = next(key for key in store.objects if f"/{torn}_0_" in key)
     store.objects[key] = store.objects[key][:-1]
-    found = Inventory("v", BLOCK, store.list("v/"))
+    inventory = Inventory("v", BLOCK, store.list("v/"))
     for number, size in sizes.items():
-        assert found.has(number, size) is (number not in part and number != torn), (number, size)
-    assert not found.has(1000, 5)
+        assert inventory.has(number, size) is (number not in incomplete and number != torn), (number, size)
+    assert not inventory.has(1000, 5)

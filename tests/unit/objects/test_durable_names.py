@@ -1,4 +1,4 @@
-"""What survives a power cut on a disk that promises only what POSIX does: what an fsync has covered, and nothing else."""
+"""Durability across a power cut, on a disk that promises no more than POSIX: only fsynced data and names survive."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ class Disk:
 
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
-    made = Disk(tmp_path.resolve())
-    monkeypatch.setattr(os, "fsync", made.fsync)
-    return made
+    recorder = Disk(tmp_path.resolve())
+    monkeypatch.setattr(os, "fsync", recorder.fsync)
+    return recorder
 
 
 def test_an_object_is_durable_with_its_whole_path(disk: Disk) -> None:
@@ -76,7 +76,7 @@ def test_a_put_fails_if_its_directory_cannot_be_synced(tmp_path: Path, monkeypat
         store.put("a", [b"x"])
 
 
-def test_threads_that_arrive_during_an_fsync_share_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_threads_that_arrive_during_an_fsync_share_the_next_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     syncs, calls, arrived, turn = directory_syncs.DirectorySyncs(), [], [], threading.Lock()
 
     class Counting:
@@ -91,8 +91,8 @@ def test_threads_that_arrive_during_an_fsync_share_the_next(monkeypatch: pytest.
         calls.append(path)
         wait_for(lambda: len(arrived) == 9, "the other threads")
 
-    turns = directory_syncs._Turns(Counting())  # noqa: SLF001
-    monkeypatch.setattr(directory_syncs, "_Turns", lambda: turns)
+    turns = directory_syncs._SyncState(Counting())  # noqa: SLF001
+    monkeypatch.setattr(directory_syncs, "_SyncState", lambda: turns)
     monkeypatch.setattr(directory_syncs, "sync_directory", slow)
     with ThreadPoolExecutor(9) as pool:
         first = pool.submit(syncs.sync, "d")

@@ -40,20 +40,20 @@ def stored(payload: bytes, method: Compression = Compression.NONE, key: bytes | 
 
 @every_kind
 @pytest.mark.parametrize("payload", [b"x", TEXT, NOISE, MIXED], ids=["byte", "text", "noise", "mixed"])
-def test_every_range_of_every_kind_can_be_read(method: Compression, key: bytes | None, payload: bytes) -> None:
-    codec, wanted = Codec(method, key and (lambda _: key)), id_of(payload)  # type: ignore[arg-type]
-    data = bytes(codec.encode(bytearray(payload), wanted))
-    block.check(data, wanted)
+def test_every_range_is_readable_with_every_encoding(method: Compression, key: bytes | None, payload: bytes) -> None:
+    codec, block_id = Codec(method, key and (lambda _: key)), id_of(payload)  # type: ignore[arg-type]
+    data = bytes(codec.encode(bytearray(payload), block_id))
+    block.check(data, block_id)
     assert block.is_length(len(data), len(payload), compressed=method is not Compression.NONE)
-    assert bytes(codec.decode(data, wanted)) == payload
+    assert bytes(codec.decode(data, block_id)) == payload
     for first in range(block.segment_count(len(payload))):
-        found = codec.read_range(lambda offset, length: data[offset:][:length], wanted, first, 2)
-        assert found is not None
-        assert found.payload == payload[first * SEGMENT_BYTES :][: 2 * SEGMENT_BYTES]
+        segments = codec.read_range(lambda offset, length: data[offset:][:length], block_id, first, 2)
+        assert segments is not None
+        assert segments.payload == payload[first * SEGMENT_BYTES :][: 2 * SEGMENT_BYTES]
 
 
 @pytest.mark.parametrize("method", [Compression.LZ4, Compression.ZSTD])
-def test_only_what_shrinks_is_compressed(method: Compression) -> None:
+def test_only_compressible_segments_are_compressed(method: Compression) -> None:
     assert len(stored(TEXT, method)) < len(TEXT) // 20
     assert SEGMENT_BYTES < len(stored(MIXED, method)) < 1.1 * SEGMENT_BYTES
     assert stored(NOISE, method, None) == stored(NOISE, Compression.NONE, None)  # a plain object
@@ -70,15 +70,15 @@ def test_the_documented_format_can_be_read_with_the_libraries_alone() -> None:
 
 def test_no_keystream_is_used_twice() -> None:
     first, second = (stored(bytes(2 * SEGMENT_BYTES)) for _ in range(2))
-    assert len({data[at : at + 16] for data in (first, second) for at in (0, SEGMENT_BYTES + 16)}) == 4
+    assert len({data[offset : offset + 16] for data in (first, second) for offset in (0, SEGMENT_BYTES + 16)}) == 4
 
 
 @every_kind
-def test_any_flipped_bit_and_any_truncation_is_found(method: Compression, key: bytes | None) -> None:
+def test_any_flipped_bit_and_any_truncation_is_detected(method: Compression, key: bytes | None) -> None:
     payload = TEXT[:200]
     data = stored(payload, method, key)
-    flipped = [data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :] for at in range(len(data))]
-    for wrong in (*flipped, *(data[:at] for at in range(len(data))), data[1:], b"x" + data, data + data):
+    flipped = [data[:offset] + bytes([data[offset] ^ 1 << offset % 8]) + data[offset + 1 :] for offset in range(len(data))]
+    for wrong in (*flipped, *(data[:offset] for offset in range(len(data))), data[1:], b"x" + data, data + data):
         with pytest.raises(BlockCorrupt):
             block.check(wrong, id_of(payload))
         with pytest.raises(BlockCorrupt):
@@ -86,14 +86,14 @@ def test_any_flipped_bit_and_any_truncation_is_found(method: Compression, key: b
 
 
 def forgeries() -> dict[str, tuple[bytes, str]]:
-    data, whole = stored(NOISE), SEGMENT_BYTES + 16
+    data, stride = stored(NOISE), SEGMENT_BYTES + 16
     changed, flags = bytearray(data), bytearray(data)
-    changed[whole + 9] ^= 1
+    changed[stride + 9] ^= 1
     flags[-15] |= 1
     return {
         "changed": (changed, "fails authentication"),
-        "segments exchanged": (data[whole : 2 * whole] + data[:whole] + data[2 * whole :], "fails authentication"),
-        "segment of another version": (stored(NOISE[::-1])[:whole] + data[whole:], "fails authentication"),
+        "segments exchanged": (data[stride : 2 * stride] + data[:stride] + data[2 * stride :], "fails authentication"),
+        "segment of another version": (stored(NOISE[::-1])[:stride] + data[stride:], "fails authentication"),
         "another slice": (stored(NOISE, slice=8), "fails authentication"),
         "another block": (stored(NOISE, number=4), "fails authentication"),
         "another volume": (stored(NOISE, volume="beef"), "fails authentication"),
@@ -103,9 +103,9 @@ def forgeries() -> dict[str, tuple[bytes, str]]:
 
 
 @pytest.mark.parametrize("name", forgeries())
-def test_a_forgery_with_right_checksums_is_found(name: str) -> None:
-    data, why = forgeries()[name]
-    with pytest.raises(BlockCorrupt, match=why):
+def test_a_forgery_with_valid_checksums_is_detected(name: str) -> None:
+    data, message = forgeries()[name]
+    with pytest.raises(BlockCorrupt, match=message):
         block.decode(with_checksums(data, id_of(NOISE)), id_of(NOISE), KEY)
 
 
@@ -127,22 +127,19 @@ def test_decompression_is_bounded() -> None:
     bombs = {
         Compression.LZ4: [lz4.block.compress(bytes(1 << 20), store_size=False)],
         Compression.ZSTD: [
-            zstandard.ZstdCompressor(write_content_size=known).compress(bytes(1 << 20)) for known in (True, False)
+            zstandard.ZstdCompressor(write_content_size=has_size).compress(bytes(1 << 20)) for has_size in (True, False)
         ],
         Compression.NONE: [],
     }
-    for method, more in bombs.items():
-        assert {decompress(method, data, 1000) for data in (*more, b"", b"\xff" * 20)} == {None}
+    for method, inputs in bombs.items():
+        assert {decompress(method, data, 1000) for data in (*inputs, b"", b"\xff" * 20)} == {None}
 
 
 @every_kind
 def test_objects_are_copied_and_counted_without_a_key(method: Compression, key: bytes | None) -> None:
-    source, target, name, data = (
-        MemoryStore(),
-        MemoryStore(),
-        f"v/chunks/0/0/7_0_{len(TEXT)}",
-        stored(TEXT, method, key, number=0),
-    )
+    source, target = MemoryStore(), MemoryStore()
+    name = f"v/chunks/0/0/7_0_{len(TEXT)}"
+    data = stored(TEXT, method, key, number=0)
     source.put(name, [data])
     target.put(name, [data[:-7]])
     outcomes = [copy_block(source, target, name, id_of(TEXT)._replace(number=0), Pace(0)) for _ in range(2)]

@@ -55,7 +55,7 @@ def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("source", "why"),
+    ("source", "message"),
     [
         (KeySource("/nowhere"), "cannot read the key file /nowhere: No such file"),
         (KeySource(command=f"echo {NEW.hex()}; exit 3"), "failed with exit code 3"),
@@ -66,20 +66,20 @@ def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path)
         (KeySource(text=NEW.hex()[1:].encode()), "line 1 of KEELFS_KEY is not a key"),
     ],
 )
-def test_a_bad_source_is_named_and_not_quoted(source: KeySource, why: str) -> None:
-    with pytest.raises(KeyUnusable, match=why) as refused:
+def test_a_key_source_error_explains_the_problem_without_leaking_the_key(source: KeySource, message: str) -> None:
+    with pytest.raises(KeyUnusable, match=message) as refused:
         source.read()
     assert NEW.hex()[1:] not in str(refused.value)
 
 
 @pytest.mark.parametrize("option", ["--key-file", "--key-command"])
-def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path) -> None:
-    done = keelfs("format", "keel://127.0.0.1:1/v", "--store", f"file://{tmp_path}", option, "", check=False)
-    assert (done.returncode, "is empty" in done.stderr) == (2, True), done.stderr
+def test_an_empty_key_option_does_not_create_an_unencrypted_volume(option: str, tmp_path: Path) -> None:
+    process = keelfs("format", "keel://127.0.0.1:1/v", "--store", f"file://{tmp_path}", option, "", check=False)
+    assert (process.returncode, "is empty" in process.stderr) == (2, True), process.stderr
 
 
 @pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND", "keelfs_key_file"])
-def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_key_variable_is_an_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert read_settings().key_source() is None
     monkeypatch.setenv(name, "")
     with pytest.raises(ClientError, match=f"{name.upper()}, or .* is empty"):
@@ -87,14 +87,16 @@ def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("reencrypt", [False, True])
-def test_only_compaction_advises_to_empty_the_trash(reencrypt: bool, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compaction_advises_emptying_the_trash_but_reencryption_does_not(
+    reencrypt: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
     report = compaction.CompactionReport()
     report.has_trash = True
     compact._show(report, dry_run=False, rewrites=reencrypt)  # noqa: SLF001
     assert ("trash" in "".join(capsys.readouterr())) != reencrypt
 
 
-def test_a_missing_a_wrong_and_a_damaged_key_are_told_apart() -> None:
+def test_missing_wrong_and_damaged_keys_raise_different_errors() -> None:
     settings = {"encryption": Encryption.new(OLD).describe()}
     with pytest.raises(KeyUnusable, match=f"is encrypted, and needs the key with the ID {key_id(OLD)}"):
         keyring_of(settings)
@@ -109,18 +111,18 @@ def test_a_missing_a_wrong_and_a_damaged_key_are_told_apart() -> None:
         keyring_of({"encryption": {"data_keys": []}}, OLD)
 
 
-def test_the_slice_number_decides_the_key_also_after_a_dump() -> None:
+def test_the_slice_number_selects_the_data_key_even_after_a_dump() -> None:
     first = changed({"uuid": "a"}, [OLD], 100)
     second = changed(first, [OLD], 200)
     names = ObjectNames("v", {1: Origin("a", False, 250, "a")}, "b")
     loaded = VolumeSettings.parse(json.dumps(changed(second | {"uuid": "b"}, [OLD], 50, names))).encryption
     assert loaded is not None
-    one, two, three = loaded.data_keys
-    assert [loaded.key_of("a", number) for number in (99, 100, 199, 200, 250)] == [None, one, one, two, two]
-    assert [loaded.key_of("b", number) for number in (1, 49, 50)] == [two, two, three]
+    key1, key2, key3 = loaded.data_keys
+    assert [loaded.key_of("a", number) for number in (99, 100, 199, 200, 250)] == [None, key1, key1, key2, key2]
+    assert [loaded.key_of("b", number) for number in (1, 49, 50)] == [key2, key2, key3]
 
 
-def test_a_rotation_keeps_objects_readable_and_the_old_key_opens_no_new_data(tmp_path: Path) -> None:
+def test_after_a_rotation_old_data_is_readable_and_new_data_needs_the_new_key(tmp_path: Path) -> None:
     before, after = BlockId("a", 100, 0, 4), BlockId("a", 200, 0, 4)
     first = changed({"uuid": "a"}, [OLD], 100)
     file, now_s = tmp_path / "key", [0.0]
@@ -128,7 +130,7 @@ def test_a_rotation_keeps_objects_readable_and_the_old_key_opens_no_new_data(tmp
     file.write_text(OLD.hex())
     running = Keyring(VolumeSettings.parse(json.dumps(first)), KeySource(str(file)), lambda: now_s[0])
     running.unlock()
-    old_object, forged = (bytes(running.codec.encode(b"data", one)) for one in (before, after))
+    old_object, forged = (bytes(running.codec.encode(b"data", block_id)) for block_id in (before, after))
 
     rotated = changed(first, [NEW, OLD], 200)
     codec = keyring_of(rotated, NEW).codec
@@ -157,7 +159,7 @@ def test_a_server_cannot_make_a_mount_write_plain_data() -> None:
         keyring.codec.encode(b"data", BlockId("a", 99, 0, 4))
 
 
-def test_a_mirror_that_lags_takes_no_key_away() -> None:
+def test_settings_from_a_lagging_mirror_do_not_remove_a_data_key() -> None:
     first = changed({"uuid": "a"}, [OLD], 100)
     second = changed(first, [OLD], 200)
     keyring, lagging = keyring_of(second, OLD), VolumeSettings.parse(json.dumps(first))
@@ -169,8 +171,8 @@ def test_a_mirror_that_lags_takes_no_key_away() -> None:
     assert json.loads(with_encoding_of(json.dumps(first), json.dumps(second))) == second  # rotated during an attach
 
 
-async def test_numbers_that_were_allocated_before_a_new_key_and_arrive_after_it_are_not_used() -> None:
-    """As after a failover: the request is sent again, and gets its first answer."""
+async def test_slice_numbers_allocated_before_a_key_rotation_are_discarded() -> None:
+    """This can happen after a failover, when a resent request gets its original answer."""
     answers = [asyncio.get_running_loop().create_future() for _ in range(2)]
     numbers = IdRanges(mock.Mock(change=mock.Mock(side_effect=answers)), SLICES, count=100, low_water=0)
     assert numbers.take() is None
@@ -186,15 +188,15 @@ def test_inline_data_is_authenticated_and_older_data_stays_readable() -> None:
     stored = codec.encode_inline(b"data")
     assert len(stored) == 4 + encoding.SPILL_EXTRA_BYTES
     assert stored[:20] != codec.encode_inline(b"data")[:20]
-    assert [codec.inline(one) for one in (stored, lagging.encode_inline(b"data"), b"data")] == [b"data"] * 3
-    for at in range(len(stored) - 16):  # up to the key's ID
+    assert [codec.inline(data) for data in (stored, lagging.encode_inline(b"data"), b"data")] == [b"data"] * 3
+    for offset in range(len(stored) - 16):  # up to the key's ID
         with pytest.raises(FsError, match="fails authentication"):
-            codec.inline(stored[:at] + bytes([stored[at] ^ 1]) + stored[at + 1 :])
+            codec.inline(stored[:offset] + bytes([stored[offset] ^ 1]) + stored[offset + 1 :])
     with pytest.raises(FsError, match="have no data key"):
         lagging.inline(stored)
 
 
-async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) -> None:
+async def test_with_inline_data_disabled_only_encrypted_volumes_may_spill(tmp_path: Path) -> None:
     async with serving(tmp_path, volume=False) as harness:
         await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         await harness.make_volume("plain", inline_bytes=0)
@@ -213,9 +215,9 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
     async with serving(tmp_path) as harness:
         volume = await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         peer = await harness.peer(volume="secret")
-        submit, found = Writes.submit, VolumeSettings.parse(volume.settings_json)
-        assert found.encryption is not None
-        change = json.dumps({"encryption": found.encryption.rotated([OLD], "", found.objects("secret")).describe()})
+        submit, settings = Writes.submit, VolumeSettings.parse(volume.settings_json)
+        assert settings.encryption is not None
+        change = json.dumps({"encryption": settings.encryption.rotated([OLD], "", settings.objects("secret")).describe()})
 
         def after_a_change(writes: Writes, item: Item, *rest: Any, **options: Any) -> None:
             if isinstance(item.op, AllocateIds):
@@ -227,12 +229,12 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
         allocation = pb.AllocateIds(kind=2, count=1)
         with pytest.raises(Disconnected):
             await peer.change(allocate_ids=allocation)
-        again = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
-        first = Keyring(VolumeSettings.parse(again.attached.settings_json), None).first_slice
-        assert (await again.change(seq=1, allocate_ids=allocation)).first_id == first > 0
+        resumed = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
+        first = Keyring(VolumeSettings.parse(resumed.attached.settings_json), None).first_slice
+        assert (await resumed.change(seq=1, allocate_ids=allocation)).first_id == first > 0
 
 
-def test_the_state_file_gets_no_old_memory_of_the_server(tmp_path: Path) -> None:
+def test_freed_heap_memory_does_not_leak_into_the_state_file(tmp_path: Path) -> None:
     """A leader that relays blocks has keys and plain data in its heap."""
     with contextlib.closing(LayeredStore.open(tmp_path / "state")) as store:
         for number in range(200):
@@ -249,8 +251,8 @@ def test_no_change_can_lose_a_data_key() -> None:
     second = changed(first, [OLD], 200)
     keys = second["encryption"]["data_keys"]
     following = second["encryption"] | {"serial": 3}
-    for given, code in (
-        (changed(first, [NEW, OLD], 300)["encryption"], errno.EAGAIN),  # another administrator's
+    for encryption, code in (
+        (changed(first, [NEW, OLD], 300)["encryption"], errno.EAGAIN),  # another administrator's concurrent rotation
         (following | {"data_keys": keys[1:]}, errno.EINVAL),
         (following | {"data_keys": [keys[0] | {"first": {"a": 150}}, keys[1]]}, errno.EINVAL),
         (following | {"data_keys": [*keys, keys[0] | {"first": {"b": None}}]}, errno.EINVAL),
@@ -258,11 +260,11 @@ def test_no_change_can_lose_a_data_key() -> None:
         *((wrong, errno.EINVAL) for wrong in (None, [], {}, following | {"data_keys": [1]}, following | {"serial": "3"})),
     ):
         with pytest.raises(FsError) as refused:
-            encoding.changed(second, {"encryption": given}, 300)
+            encoding.changed(second, {"encryption": encryption}, 300)
         assert refused.value.errno == code
 
 
-async def test_compression_may_begin_under_a_mount_but_encryption_may_not(tmp_path: Path) -> None:
+async def test_compression_can_be_enabled_while_mounted_but_encryption_cannot(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
 
         async def refusal(**changes: object) -> str:
@@ -291,6 +293,6 @@ def test_a_process_with_a_key_leaves_no_core_file(tmp_path: Path) -> None:
             forbid_core_dumps()
         os.chdir(sys.argv[1])
         os.abort()"""
-    for has, count in (("key", 0), ("none", 1)):
-        subprocess.run([sys.executable, "-c", program, tmp_path, has], check=False, cwd=Path(__file__).parents[3])
+    for mode, count in (("key", 0), ("none", 1)):
+        subprocess.run([sys.executable, "-c", program, tmp_path, mode], check=False, cwd=Path(__file__).parents[3])
         assert len(list(tmp_path.iterdir())) == count

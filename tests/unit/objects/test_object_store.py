@@ -27,21 +27,21 @@ def s3_endpoint(moto: int) -> str:
 
 @pytest.fixture(params=["memory", "local", "s3", "tiered", *EMULATED])
 def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStore]:
-    made: ObjectStore
+    backend: ObjectStore
     if request.param == "memory":
-        made = MemoryStore()
+        backend = MemoryStore()
     elif request.param == "local":
-        made = LocalDir(tmp_path / "objects")
+        backend = LocalDir(tmp_path / "objects")
     elif request.param == "tiered":
         target, source = UnderlyingStore("target:", MemoryStore), UnderlyingStore("source:", MemoryStore)
-        made = TieredStore(target, source, primary=source, block_of=ObjectNames("v").block)
+        backend = TieredStore(target, source, primary=source, block_of=ObjectNames("v").block)
     elif request.param == "s3":
-        made = _s3_store(request.getfixturevalue("s3_endpoint"), monkeypatch)
+        backend = _s3_store(request.getfixturevalue("s3_endpoint"), monkeypatch)
     else:
-        made = open_store(request.getfixturevalue("emulators").new_bucket(request.param, monkeypatch))
-        made.probe()  # as a mount does; obstore takes over after the first request
-    yield made
-    made.close()
+        backend = open_store(request.getfixturevalue("emulators").new_bucket(request.param, monkeypatch))
+        backend.probe()  # as a mount does; obstore takes over after the first request
+    yield backend
+    backend.close()
 
 
 def _s3_store(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
@@ -62,7 +62,7 @@ def test_a_stored_object_can_be_read(store: ObjectStore) -> None:
     assert store.size("v/chunks/0/1/1_0_11") == 11
 
 
-def test_ranges(store: ObjectStore) -> None:
+def test_get_supports_ranges_and_clamps_them_to_the_object(store: ObjectStore) -> None:
     store.put("v/x", [bytes(range(100))])
     assert store.get("v/x", 10, 5) == bytes(range(10, 15))
     assert store.get("v/x", 90) == bytes(range(90, 100))
@@ -76,7 +76,7 @@ def test_ranges(store: ObjectStore) -> None:
         store.get("v/x", 5, -1)
 
 
-def test_an_empty_object(store: ObjectStore) -> None:
+def test_every_range_of_an_empty_object_is_empty(store: ObjectStore) -> None:
     store.put("v/empty", [])
     assert (store.size("v/empty"), store.get("v/empty"), store.get("v/empty", 0, 5), store.get("v/empty", -5)) == (
         0,
@@ -86,44 +86,44 @@ def test_an_empty_object(store: ObjectStore) -> None:
     )
 
 
-def test_a_missing_object_is_named(store: ObjectStore) -> None:
-    for ask in (store.get, store.size, lambda key: store.get(key, 3, 4)):
+def test_a_missing_object_raises_a_permanent_error_with_its_key(store: ObjectStore) -> None:
+    for call in (store.get, store.size, lambda key: store.get(key, 3, 4)):
         with pytest.raises(ObjectMissing) as caught:
-            ask("v/chunks/0/0/no_such")
+            call("v/chunks/0/0/no_such")
         assert caught.value.key == "v/chunks/0/0/no_such"
         assert not caught.value.transient
 
 
-def test_putting_again_is_harmless(store: ObjectStore) -> None:
+def test_put_is_idempotent(store: ObjectStore) -> None:
     for _ in range(2):
         store.put("v/x", [b"same"])
     assert store.get("v/x") == b"same"
 
 
 @pytest.mark.full
-def test_large_object(store: ObjectStore) -> None:
+def test_a_large_object_round_trips(store: ObjectStore) -> None:
     data = bytes(range(256)) * (1 << 14)
     store.put("v/large", [memoryview(data), b"end"])
     assert store.get("v/large") == data + b"end"
 
 
 @pytest.mark.full
-def test_delete(store: ObjectStore) -> None:
+def test_delete_removes_objects_and_ignores_missing_keys(store: ObjectStore) -> None:
     keys = [f"v/chunks/0/0/{n}_0_1" for n in range(5)]
     for key in keys:
         store.put(key, [b"x"])
     store.delete([*keys[:3], "v/chunks/9/9/never_was"])
     store.delete([])
     assert [info.key for info in store.list("v/")] == keys[3:]
-    store.delete(keys[:1])  # gone already
+    store.delete(keys[:1])  # already deleted
     store.delete(keys[3:])
     assert list(store.list("")) == []
-    store.put(keys[0], [b"back"])  # also where a directory was removed
+    store.put(keys[0], [b"back"])  # works even if the deletion removed the key's directory
     assert store.get(keys[0]) == b"back"
 
 
 @pytest.mark.full
-def test_list_in_key_order(store: ObjectStore) -> None:
+def test_list_filters_by_prefix_and_returns_keys_in_order(store: ObjectStore) -> None:
     keys = ["a/b", "a/b-c", "a/b/c", "a/b0", "a.b/c", "ab", "b/a/z", "b/a1"]
     for key in [key for key in keys if key != "a/b"]:
         store.put(key, [key.encode()])
@@ -138,13 +138,13 @@ def test_list_in_key_order(store: ObjectStore) -> None:
         assert [info.key for info in store.list_after("", "b/a/")] == ["b/a/z", "b/a1"]
 
 
-def test_probe_leaves_nothing(store: ObjectStore) -> None:
+def test_probe_leaves_no_object_behind(store: ObjectStore) -> None:
     store.probe()
     assert list(store.list("")) == []
 
 
 @pytest.mark.full
-def test_many_threads(store: ObjectStore) -> None:
+def test_a_store_can_be_used_by_many_threads(store: ObjectStore) -> None:
     def work(number: int) -> None:
         key = f"v/chunks/0/{number % 3}/{number}"
         store.put(key, [str(number).encode() * 1000])
@@ -159,7 +159,7 @@ def test_many_threads(store: ObjectStore) -> None:
     assert results == {number: str(number).encode() * 1000 for number in range(12)}
 
 
-def test_listing_goes_over_pages(store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listing_spans_multiple_pages(store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "2")
     for number in range(7):
         store.put(f"p/{number}", [b"x"])

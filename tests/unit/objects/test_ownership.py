@@ -21,7 +21,9 @@ def store(tmp_path: Path) -> ObjectStore:
 
 
 @pytest.mark.parametrize("spelling", ["a/obj/", "a/../a/obj", "a//obj", "link", "%61/obj"])
-def test_two_spellings_of_one_place(store: ObjectStore, tmp_path: Path, spelling: str) -> None:
+def test_different_urls_of_one_directory_are_recognized_as_the_same_store(
+    store: ObjectStore, tmp_path: Path, spelling: str
+) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "a" / "obj")
     other = open_store(f"file://{tmp_path}/{spelling}", create=False)
     assert ownership.same_place(store, other)
@@ -31,7 +33,7 @@ def test_two_spellings_of_one_place(store: ObjectStore, tmp_path: Path, spelling
 
 
 def test_only_the_owner_may_delete(store: ObjectStore) -> None:
-    assert ownership.deletable_above(store, "docs", OwnerId("c2", "u2")) == 0  # nobody says anything
+    assert ownership.deletable_above(store, "docs", OwnerId("c2", "u2")) == 0  # there is no owner or sharing record yet
     ownership.write(store, "docs", OWNER)
     sharing.declare(store, "docs", "ab", 7)
     assert ownership.read(store, "docs") == OWNER
@@ -43,14 +45,14 @@ def test_only_the_owner_may_delete(store: ObjectStore) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"{}", b"\xff", b'{"cluster": 1}', b"[" * 20_000])
-def test_an_unreadable_record_prevents_all_deletions(store: ObjectStore, raw: bytes) -> None:
+def test_an_unreadable_owner_record_prevents_all_deletions(store: ObjectStore, raw: bytes) -> None:
     store.put(ownership.record_key("docs"), [raw])
     with pytest.raises(ObjectStoreError, match="the owner of the objects is unknown"):
         ownership.deletable_above(store, "docs", OwnerId("c1", "u1"))
 
 
-def test_one_damaged_answer_does_not_make_the_volume_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It made a mount refuse writes with EROFS."""
+def test_one_corrupt_read_of_the_owner_record_does_not_make_the_volume_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a single corrupt response made a mount refuse writes with EROFS."""
     store, owner_id = MemoryStore(), ownership.OwnerId("cluster", "uuid")
     ownership.write(store, "v", ownership.Owner(*owner_id))
     record = bytes(store.get(ownership.record_key("v")))

@@ -1,4 +1,4 @@
-"""What a destroyed volume leaves in its store."""
+"""Purging a destroyed volume: which objects remain in its store."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def test_a_destroyed_volume_leaves_shared_data_in_place(tmp_path: Path) -> None:
     sharing.declare(store, "other", "bb", 2)
     names = ObjectNames("v", {1: Origin("old", True), 2: Origin("other", False)})
     assert purge_volume(store.url, names, "bb") == 5
-    left = [object_key("old", 1, 0, 1), "old/shared/aa_1", object_key("other", 1, 0, 1), object_key("other", 2, 0, 1)]
-    assert [info.key for info in store.list("")] == left
+    remaining = [object_key("old", 1, 0, 1), "old/shared/aa_1", object_key("other", 1, 0, 1), object_key("other", 2, 0, 1)]
+    assert [info.key for info in store.list("")] == remaining
 
 
-def test_a_destroyed_volume_leaves_the_data_of_the_backups_of_the_one_that_it_adopted(tmp_path: Path) -> None:
+def test_a_purge_keeps_adopted_data_that_backups_still_need(tmp_path: Path) -> None:
     store = LocalDir(tmp_path)
     store.put(object_key("lost", 1, 0, 1), [b"x"])
     sharing.declare(store, "lost", "0123456789abcdef", sharing.EVERY_SLICE)
@@ -35,7 +35,7 @@ def test_a_destroyed_volume_leaves_the_data_of_the_backups_of_the_one_that_it_ad
     assert list(store.list("")) == before
 
 
-def test_a_destroyed_volume_leaves_another_store_below_its_prefix_alone(tmp_path: Path) -> None:
+def test_a_purge_skips_another_store_nested_below_the_volumes_prefix(tmp_path: Path) -> None:
     store = LocalDir(tmp_path)
     for key in ("v/_backups/clusters/a", "v/safe/_backups/clusters/a", object_key("v/w", 1, 0, 1), "v/w/shared/owner"):
         store.put(key, [b"x"])

@@ -1,4 +1,4 @@
-"""Store URLs, and what a directory does in its own way. tests/unit/objects/cloud has the same for buckets."""
+"""Store URLs, and the behavior specific to directory stores. For buckets, see tests/unit/objects/cloud."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from keelfs.objects.object_store import (
 from keelfs.objects.stores import is_local, open_store
 
 
-def test_bucket_of_url() -> None:
+def test_a_bucket_url_is_parsed_into_its_fields() -> None:
     assert BucketUrl.of("s3://b/a/c?endpoint=http://h:1&region=x&path_style=0") == BucketUrl(
         "b", "a/c/", "http://h:1", "x", False
     )
@@ -52,21 +52,21 @@ def test_bucket_of_url() -> None:
         "file:relative",
     ],
 )
-def test_bad_urls(url: str) -> None:
+def test_an_invalid_store_url_is_refused_without_leaking_secrets(url: str) -> None:
     with pytest.raises(StoreUrlError) as caught:
         open_store(url)
     assert "hunter2" not in str(caught.value)
     assert "secret@" not in str(caught.value)
 
 
-def test_a_path_is_answered_with_its_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_a_plain_path_suggests_its_file_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for path in (f"{tmp_path}/a b", "a b"):
         with pytest.raises(StoreUrlError, match=f"write file://{tmp_path}/a%20b$"):
             open_store(path)
 
 
-def test_open_file_store(tmp_path: Path) -> None:
+def test_a_file_url_opens_a_local_store_at_the_decoded_path(tmp_path: Path) -> None:
     store = open_store(f"file://{tmp_path}/with%20space")
     store.put("v/x", [b"x"])
     assert (tmp_path / "with space" / "v" / "x").read_bytes() == b"x"
@@ -74,31 +74,31 @@ def test_open_file_store(tmp_path: Path) -> None:
     assert not is_local("s3://b")
 
 
-# a directory
+# Directory stores
 
 
-def test_a_listing_goes_on_when_an_object_vanishes(tmp_path: Path) -> None:
-    """Clients delete while somebody lists. The rest of the directory was missing from the listing."""
+def test_a_listing_continues_when_an_object_is_deleted(tmp_path: Path) -> None:
+    """Regression: a concurrent deletion made the listing omit the rest of the directory."""
     store = LocalDir(tmp_path)
     for number in range(5):
         store.put(f"v/a/{number}", [b"x"])
         store.put(f"v/b/{number}", [b"x"])
     listed = store.list("v/")
-    found = [next(listed).key]
+    keys = [next(listed).key]
     store.delete(["v/a/2", *(f"v/b/{number}" for number in range(5))])
-    found += [info.key for info in listed]
-    assert found == ["v/a/0", "v/a/1", "v/a/3", "v/a/4"]
+    keys += [info.key for info in listed]
+    assert keys == ["v/a/0", "v/a/1", "v/a/3", "v/a/4"]
 
 
 @pytest.mark.parametrize("key", ["", "/abs", "../up", "a/../b", "a/./b", "a//b", "a/", "..", "a\0b", "a/..", "ä"])
-def test_keys_that_could_leave(tmp_path: Path, key: str) -> None:
+def test_keys_that_could_escape_the_store_directory_are_refused(tmp_path: Path, key: str) -> None:
     store = LocalDir(tmp_path / "objects")
     for call in (lambda: store.put(key, [b"x"]), lambda: store.get(key), lambda: store.delete([key])):
         with pytest.raises(ValueError, match="not an object key"):
             call()
 
 
-def test_links_are_refused(tmp_path: Path) -> None:
+def test_a_directory_store_does_not_follow_symlinks(tmp_path: Path) -> None:
     store = LocalDir(tmp_path / "objects")
     outside = tmp_path / "outside"
     outside.mkdir()
@@ -114,19 +114,19 @@ def test_links_are_refused(tmp_path: Path) -> None:
     assert sorted(path.name for path in outside.iterdir()) == ["secret"]
 
 
-def test_a_vanished_root_is_no_missing_object(tmp_path: Path) -> None:
+def test_a_vanished_root_is_a_transient_error_and_not_a_missing_object(tmp_path: Path) -> None:
     """An unmounted disk must not look like deleted data, and nothing may be written below its mount point."""
     root = tmp_path / "objects"
     store = LocalDir(root)
     store.put("v/x", [b"x"])
     root.rename(tmp_path / "away")
-    for again in (False, True):
+    for is_recreated in (False, True):
         for call in (lambda: store.get("v/x"), lambda: store.put("v/y", [b""]), lambda: list(store.list(""))):
             with pytest.raises(ObjectStoreError) as caught:
                 call()
             assert caught.value.transient
             assert not isinstance(caught.value, ObjectMissing)
-        if not again:
+        if not is_recreated:
             root.mkdir()
     assert list(root.iterdir()) == []
 
@@ -167,18 +167,18 @@ def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_the_object_is_synced_before_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalDir(tmp_path / "objects")
-    done: list[str] = []
+    calls: list[str] = []
     for name in ("rename", "fsync"):
         inner = getattr(os, name)
-        monkeypatch.setattr(os, name, lambda *args, inner=inner, name=name: (done.append(name), inner(*args))[1])
+        monkeypatch.setattr(os, name, lambda *args, inner=inner, name=name: (calls.append(name), inner(*args))[1])
     store.put("v/x", [b"x"])
-    assert done == ["fsync", "rename", "fsync", "fsync"]  # the file, its directory, and the root
-    done.clear()
+    assert calls == ["fsync", "rename", "fsync", "fsync"]  # the file, its directory, and the root
+    calls.clear()
     store.put("v/y", [b"x"])
-    assert done == ["fsync", "rename", "fsync"]
+    assert calls == ["fsync", "rename", "fsync"]
 
 
-def test_put_makes_its_directory_again(tmp_path: Path) -> None:
+def test_put_recreates_a_directory_that_another_client_removed(tmp_path: Path) -> None:
     store, other = LocalDir(tmp_path / "objects"), LocalDir(tmp_path / "objects")
     store.put("v/a/x", [b"x"])
     other.delete(["v/a/x"])
@@ -186,24 +186,24 @@ def test_put_makes_its_directory_again(tmp_path: Path) -> None:
     assert other.get("v/a/y") == b"y"
 
 
-def test_a_directory_that_is_removed_while_one_is_made_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another mount deletes the last object beside the new one. Programs were told EIO."""
+def test_put_retries_if_a_parent_directory_is_removed_concurrently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: programs got EIO when another mount deleted the last object in the same directory."""
     store = LocalDir(tmp_path / "objects")
     mkdir, removed = os.mkdir, []
 
-    def make(path: str, mode: int) -> None:
+    def racing_mkdir(path: str, mode: int) -> None:
         if path.endswith("/v/chunks") and not removed:
             removed.append(path)
             os.rmdir(os.path.dirname(path))
         mkdir(path, mode)
 
-    monkeypatch.setattr(os, "mkdir", make)
+    monkeypatch.setattr(os, "mkdir", racing_mkdir)
     store.put("v/chunks/x", [b"x"])
     assert removed
     assert store.get("v/chunks/x") == b"x"
 
 
-def test_objects_are_private(tmp_path: Path) -> None:
+def test_object_files_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
     store = LocalDir(tmp_path / "objects")
     store.put("v/x", [b"x"])
     assert (tmp_path / "objects" / "v" / "x").stat().st_mode & 0o077 == 0

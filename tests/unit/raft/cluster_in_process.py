@@ -25,10 +25,10 @@ from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 from tests.kit.waiting import until
 
-#: Small files, and nothing kept beyond what the state lacks, so that state images happen.
+#: Small segments and no retention beyond the durable state, so that lagging followers need state images.
 RAFT_LOG = RaftLogOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
 TIMING = Timing(heartbeat_s=0.05, election_min_s=0.6, election_max_s=1.2)
-#: All nodes share an event loop. With this, a slow disk or a busy machine does not depose their leader.
+#: All nodes share an event loop. With these long timeouts, a slow disk or a busy machine does not depose their leader.
 PATIENT = Timing(heartbeat_s=0.05, election_min_s=600, election_max_s=1200, read_s=60)
 
 
@@ -37,15 +37,18 @@ class ListCapture:
         self.index, self.digest, self._data = index, digest, data
 
     def chunks(self) -> Iterator[bytes]:
-        for at in range(0, len(self._data), 1000):
-            yield self._data[at : at + 1000]
+        for offset in range(0, len(self._data), 1000):
+            yield self._data[offset : offset + 1000]
 
     def close(self) -> None:
         pass
 
 
 class ListMachine:
-    """Appends payloads. It is durable when told so. `wrong_at`: an entry that it digests otherwise than others do."""
+    """A state machine that appends payloads to a list. The test sets `index_durable`.
+
+    To simulate divergence, set `wrong_at` to the index of an entry for which this machine computes a wrong digest.
+    """
 
     def __init__(self) -> None:
         self.index_applied = self.index_durable = 0
@@ -60,8 +63,8 @@ class ListMachine:
         assert index == self.index_applied + 1
         self.index_applied = index
         self.items.append(payload.decode())
-        seen = b"something else" if index == self.wrong_at else payload
-        self.digest = blake2b(self.digest + seen, digest_size=16).digest()
+        digested = b"something else" if index == self.wrong_at else payload
+        self.digest = blake2b(self.digest + digested, digest_size=16).digest()
         return len(self.items)
 
     def skip(self, index: int) -> None:
@@ -84,7 +87,7 @@ class ListMachine:
 
 
 class Node:
-    """One directory, and whatever runs on it."""
+    """A node's data directory, with its replicator while the node is running."""
 
     def __init__(self, name: str, path: Path, peer: str) -> None:
         self.name, self.path, self.peer = name, path, peer
@@ -95,7 +98,7 @@ class Node:
         self.timing = TIMING
 
     @property
-    def up(self) -> ClusterReplicator:
+    def running(self) -> ClusterReplicator:
         assert self.replicator is not None
         return self.replicator
 
@@ -106,7 +109,7 @@ class Node:
         return Member(self.name, identity.node_id, self.peer, f"{self.name}:7420", f"{self.name}:7421")
 
     async def start(self) -> None:
-        """With the state that is durable in the machine: all or nothing of it."""
+        """Start the node. Its state machine is kept if it is fully durable, and starts empty otherwise."""
         if self.machine.index_durable != self.machine.index_applied:
             self.machine = ListMachine()
         options = ClusterOptions(self.name, self.peer, None, timing=self.timing, raft_log=RAFT_LOG)
@@ -122,7 +125,7 @@ class Node:
 
 class Cluster:
     def __init__(self, root: Path, policy: SyncPolicy | None = None, timing: Timing = TIMING) -> None:
-        """`policy`: where all nodes sync."""
+        """`policy` decides for all nodes whether they sync inline or in a thread."""
         self.root = root
         self.policy = policy
         self.timing = timing
@@ -136,12 +139,12 @@ class Cluster:
         node.policy, node.timing = self.policy, self.timing
         return node
 
-    async def found(self, count: int) -> None:
+    async def bootstrap(self, count: int) -> None:
         first = self.new("n1")
         identity = load_or_create(RealDisk(), str(first.path))
         found_cluster(RealDisk(), str(first.path), first.member, options=RAFT_LOG.wal)
         await first.start()
-        await until(lambda: first.up.leading, "the first node leads")
+        await until(lambda: first.running.leading, "the first node leads")
         for number in range(2, count + 1):
             node = self.new(f"n{number}")
             join_cluster(RealDisk(), str(node.path), identity.cluster_id)
@@ -149,11 +152,11 @@ class Cluster:
             await self.add(node)
 
     async def add(self, node: Node) -> None:
-        await self.leader().up.change(lambda now: members.add(now, node.member))
+        await self.leader().running.change(lambda current: members.add(current, node.member))
 
         async def promoted() -> bool:
             try:
-                await self.leader().up.change(lambda now: members.promote(now, node.name))
+                await self.leader().running.change(lambda current: members.promote(current, node.name))
             except Refused as refused:
                 if refused.errno not in (errno.EBUSY, errno.EAGAIN):
                     raise
@@ -170,19 +173,22 @@ class Cluster:
         return self.leader()
 
     async def propose(self, payload: bytes) -> int:
-        """By whoever leads, until it is certain; the payloads are all different, so a double shows."""
+        """Propose at the current leader, retrying after `NotLeader`, and return the result.
+
+        Tests use distinct payloads, so they would notice a duplicate.
+        """
         results: list[int] = []
 
         async def accepted() -> bool:
             with contextlib.suppress(NotLeader):
-                results.append(await (await self.elect()).up.propose(payload))
+                results.append(await (await self.elect()).running.propose(payload))
             return bool(results)
 
         await until(accepted, "a leader to accept the proposal")
         return results[0]
 
-    async def even(self) -> None:
-        """Until all that run have applied the same."""
+    async def converge(self) -> None:
+        """Wait until all running nodes have the same applied index and digest."""
         running = [node for node in self.nodes.values() if node.replicator is not None]
         await until(
             lambda: len({(n.machine.index_applied, n.machine.digest) for n in running}) == 1,

@@ -1,7 +1,7 @@
 """One RaftNode on an in-memory disk. The test plays all other nodes: it writes their messages and controls the clock.
 
-`Lab` is the node "n1" of a cluster that the test describes: members, term, vote, and the terms of the log's entries. What the
-node sends lands in `sent`, what it tells its owner in `told`. An input is followed by one flush unless the test holds it back.
+`Lab` is the node "n1" of a cluster that the test describes: members, term, vote, and the terms of the log's entries. It records
+the node's messages in `sent`, and its callbacks in `events`. Each input is followed by one flush unless the test suppresses it.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ M = TypeVar("M")
 TIMING = Timing()
 #: Every entry fills a batch, so nothing is held back.
 UNBATCHED = Flow(batch_bytes=0)
-#: No new segment in the middle of a test, and little in memory, so that the disk is read.
+#: Large segments avoid a rollover during a test, and a small in-memory tail forces reads from the disk.
 LARGE_LOG = RaftLogOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
 
 
 @dataclass
-class Told:
-    """NodeEvents that remembers. `answers` counts what came back for each token."""
+class RecordedEvents:
+    """A `NodeEvents` that records every callback. `answers` counts the answers for each token."""
 
     committed_entries: list[LogEntry] = field(default_factory=list)
-    results: dict[object, object] = field(default_factory=dict)  # by token: what it came to
+    results: dict[object, object] = field(default_factory=dict)  # the outcome for each token
     answers: Counter[object] = field(default_factory=Counter)
     roles: list[tuple[str, str | None, int]] = field(default_factory=list)
     memberships: list[Membership] = field(default_factory=list)
@@ -82,20 +82,20 @@ class Told:
 
 @dataclass
 class ImageTransfer:
-    """ImagePort without files: `content` is served; what comes in is put together in `incoming`."""
+    """An in-memory `ImagePort`. It serves `content`, and assembles received images in `incoming`."""
 
     meta: ImageMeta | None = None
     content: bytes = b""
     incoming: dict[ImageMeta, bytes] = field(default_factory=dict)
     installs: list[ImageMeta] = field(default_factory=list)
-    wanted: int = 0
+    request_count: int = 0
     fails: OSError | None = None  # what `receive` and `write` raise
 
     def newest(self) -> ImageMeta | None:
         return self.meta
 
     def want(self) -> None:
-        self.wanted += 1
+        self.request_count += 1
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         return self.content[offset : offset + count]
@@ -130,30 +130,34 @@ class Lab:
         seed: int = 1,
         options: RaftLogOptions = LARGE_LOG,
     ) -> None:
-        """`terms`: of the log's entries from 1 (or after `base`: index and term) on; `term` is at least the last of these."""
+        """Write the log and start the node.
+
+        `terms` are the terms of the log's entries, which start at index 1, or after `base` (an index and a term). The node's
+        term is the highest of `term` and `terms`.
+        """
         self.disk = FaultyDisk()
         self.flow = flow
         self.options = options
         self.rng = random.Random(seed)
         self.now = 1000.0
-        self.silent: set[str] = set()  # nothing can be sent to these
+        self.silent: set[str] = set()  # sends to these nodes fail
         raft_log = opened(self.disk, 0, options)
-        raft_log._base.save(LogBase(seats(voters, learners)))
+        raft_log._base.save(LogBase(membership_of(voters, learners)))
         raft_log.close()
         raft_log = opened(self.disk, 0, options)
         raft_log.save_vote(max((*terms, term)), vote)
         if base:
             raft_log.reset(*base, raft_log.membership)
         start = base[0] if base else 0
-        raft_log.append([item(start + place, each) for place, each in enumerate(terms, 1)])
+        raft_log.append([item(start + offset, entry_term) for offset, entry_term in enumerate(terms, 1)])
         raft_log.sync()
         raft_log.close()
         self.start(applied or start)
 
     def start(self, applied: int) -> None:
-        """A process on this disk, whose state holds the entries up to `applied`."""
+        """Start the node from the disk, with a state that has applied the entries up to index `applied`."""
         self.sent: list[tuple[str, Message]] = []
-        self.told = Told()
+        self.events = RecordedEvents()
         self.images = ImageTransfer()
         self.raft_log = opened(self.disk, applied, self.options)
         self.node = RaftNode(
@@ -162,18 +166,18 @@ class Lab:
             self._send,
             lambda: self.now,
             self.rng,
-            self.told,
+            self.events,
             self.images,
             applied_index=applied,
             timing=TIMING,
             flow=self.flow,
         )
-        self.others = [each.name for each in self.raft_log.membership.members if each.name != "n1"]
+        self.others = [peer.name for peer in self.raft_log.membership.members if peer.name != "n1"]
         for name in self.others:
             self.node.connected(name)
 
     def restart(self, applied: int | None = None) -> None:
-        """The process is killed and another one started."""
+        """Simulate killing the process and starting a new one."""
         self.disk = self.disk.killed()
         self.start(self.node.handed_index if applied is None else applied)
 
@@ -190,7 +194,7 @@ class Lab:
     # -- inputs --------------------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: Message, *, flush: bool = True) -> list[tuple[str, Message]]:
-        """The node's messages from then on."""
+        """Deliver a message, and return the messages that the node sends in response."""
         before = len(self.sent)
         self.node.receive(sender, message)
         if flush:
@@ -203,23 +207,23 @@ class Lab:
         return self.sent[before:]
 
     def ask(self, sender: str, message: Message, kind: type[M]) -> M:
-        """The one answer of this kind that the sender gets."""
+        """Deliver a message, and return the only reply of type `kind` to the sender."""
         answers = [answer for name, answer in self.receive(sender, message) if name == sender and isinstance(answer, kind)]
         assert len(answers) == 1, answers
         return answers[0]
 
-    def pass_time(self, seconds: float, each: Callable[[], None] = lambda: None) -> list[tuple[str, Message]]:
-        """Tick and flush as the clock goes on; what was sent meanwhile."""
+    def pass_time(self, seconds: float, on_tick: Callable[[], None] = lambda: None) -> list[tuple[str, Message]]:
+        """Advance the clock in steps, with a tick and a flush at each. Return the messages sent meanwhile."""
         before, end = len(self.sent), self.now + seconds
         while self.now < end:
             self.now = min(self.now + 0.05, end)
             self.node.tick()
-            each()
+            on_tick()
             self.node.flush()
         return self.sent[before:]
 
     def apply_all(self) -> None:
-        """The state machine applies what was handed over."""
+        """Report all entries that were handed to the state machine as applied."""
         for index in range(self.node._applied_index + 1, self.node.handed_index + 1):
             self.node.applied(index, digest(index))
         self.node.flush()
@@ -227,21 +231,21 @@ class Lab:
     # -- situations ----------------------------------------------------------------------------------------------------------
 
     def elect(self) -> int:
-        """Time passes until the node asks for votes, and all others give theirs; the term that it leads."""
+        """Advance the clock until the node campaigns, grant it all votes, and return its new term."""
         self.pass_time(0.0)
         for _ in range(100):
-            if self.node._asking or self.node.role == LEADER:
+            if self.node._pre_vote_term or self.node.role == LEADER:
                 break
             self.pass_time(0.05)
         for name in self.others:
-            self.receive(name, PreVoteReply(self.node.term + (1 if self.node._asking else 0), True))
+            self.receive(name, PreVoteReply(self.node.term + (1 if self.node._pre_vote_term else 0), True))
         for name in self.others:
             self.receive(name, VoteReply(self.node.term, True))
         assert self.node.role == LEADER
         return self.node.term
 
     def lead(self) -> int:
-        """As `elect`, and everybody has the log: all of it is committed. Then nothing is in `sent`."""
+        """Elect the node and commit its whole log on all nodes. Clear `sent`, and return the term."""
         term = self.elect()
         self.ack(*self.others)
         assert self.node.commit_index == self.raft_log.last_index
@@ -249,7 +253,7 @@ class Lab:
         return term
 
     def follow(self, leader: str = "n2", term: int | None = None, commit: int = 0) -> None:
-        """Hear a heartbeat that fits the end of the log."""
+        """Make the node follow `leader`, by delivering a heartbeat that matches the end of its log."""
         raft_log = self.raft_log
         self.receive(leader, self.heartbeat(term, commit))
         assert (self.node.leader, raft_log.term) == (leader, term or raft_log.term)
@@ -260,22 +264,24 @@ class Lab:
         return Append(term or raft_log.term, raft_log.last_index, raft_log.last_term, commit, round_)
 
     def append(self, prev: int, *terms: int, term: int | None = None, commit: int = 0, prev_term: int | None = None) -> Append:
-        """Entries after `prev`, whose term is that of this node's log unless it is given."""
+        """Build an `Append` with entries of these terms after index `prev`. `prev_term` defaults to the term in the
+        node's log.
+        """
         before = self.raft_log.term_at(prev) if prev_term is None else prev_term
-        entries = tuple(item(prev + place, each) for place, each in enumerate(terms, 1))
+        entries = tuple(item(prev + offset, entry_term) for offset, entry_term in enumerate(terms, 1))
         return Append(term or self.raft_log.term, prev, before, commit, 0, entries)
 
     def ack(self, *names: str, match: int | None = None, round_: int | None = None) -> None:
-        """These have everything that the node has (or `match`)."""
+        """Make these followers acknowledge the node's log up to `match`, by default all of it."""
         node = self.node
         for name in names:
             upto = self.raft_log.last_index if match is None else match
             self.receive(name, AppendReply(node.term, True, upto, node.round if round_ is None else round_))
 
-    # -- looking -------------------------------------------------------------------------------------------------------------
+    # -- inspection ----------------------------------------------------------------------------------------------------------
 
     def last(self, kind: type[M], to: str | None = None) -> M:
-        """The newest message of this kind (to `to`)."""
+        """Return the last sent message of type `kind`, optionally only among those sent to `to`."""
         return self.all(kind, to)[-1]
 
     def all(self, kind: type[M], to: str | None = None) -> list[M]:
@@ -283,26 +289,26 @@ class Lab:
 
     @property
     def terms(self) -> list[int]:
-        """Of the log's entries."""
+        """The terms of the log's entries."""
         return [self.raft_log.term_at(index) for index in range(self.raft_log.first_index, self.raft_log.last_index + 1)]
 
 
 def leading(*terms: int, **options: Any) -> Lab:
-    """A lab whose node leads; everybody has its log."""
+    """Return a lab whose node is the leader and has replicated its whole log."""
     lab = Lab(*terms, **options)
     lab.lead()
     return lab
 
 
 def following(*terms: int, **options: Any) -> Lab:
-    """A lab whose node follows n2, which leads in the last of the terms."""
+    """Return a lab whose node follows n2 in its current term."""
     lab = Lab(*terms, **options)
     lab.follow("n2")
     return lab
 
 
-def seats(voters: str, learners: str = "") -> Membership:
-    """ "n1 n2": each on a disk of its own."""
+def membership_of(voters: str, learners: str = "") -> Membership:
+    """Build a membership from space-separated names, such as "n1 n2". Each member gets its own disk ID."""
     names = voters.split() + learners.split()
     listed = [member(name, 100 + number, voter=name in voters.split()) for number, name in enumerate(sorted(names))]
     return Membership(tuple(listed))
@@ -321,7 +327,7 @@ def replies(messages: Sequence[tuple[str, Any]], kind: type[M]) -> list[M]:
 
 
 def vote_request(lab: Lab, term: int, *, last: int | None = None, last_term: int | None = None, transfer: bool = False) -> Vote:
-    """By a candidate whose log ends as the lab's unless told otherwise."""
+    """Build a vote request. By default, the candidate's log ends at the same index and term as the lab's."""
     raft_log = lab.raft_log
     return Vote(
         term, raft_log.last_index if last is None else last, raft_log.last_term if last_term is None else last_term, transfer
@@ -329,5 +335,5 @@ def vote_request(lab: Lab, term: int, *, last: int | None = None, last_term: int
 
 
 def pre_vote_request(lab: Lab, term: int, *, last: int | None = None, last_term: int | None = None) -> PreVote:
-    asked = vote_request(lab, term, last=last, last_term=last_term)
-    return PreVote(asked.term, asked.last_index, asked.last_term)
+    vote = vote_request(lab, term, last=last, last_term=last_term)
+    return PreVote(vote.term, vote.last_index, vote.last_term)

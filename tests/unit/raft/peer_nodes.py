@@ -34,10 +34,10 @@ from tests.kit.waiting import until
 
 CLUSTER = "5a2b0000-0000-4000-8000-000000000001"
 DIRECTORY = "/node"
-PATIENT = 60.0  # seconds until a condition that must come true is given up
+PATIENT = 60.0  # the timeout, in seconds, for a condition that must become true
 QUICK = PeerLimits(
     connection=ConnectionLimits(handshake_s=5.0, linger_s=0.3),
-    # With less patience, both ends dial on a busy machine, and the second connection replaces the first.
+    # With a shorter `patience_s`, both ends dial on a busy machine, and the second connection replaces the first.
     dialing=DialTiming(first_s=0.01, most_s=0.05, patience_s=1.0),
 )
 
@@ -45,13 +45,13 @@ QUICK = PeerLimits(
 _alive: list[Node | Stranger] = []
 
 
-async def _cleaned(test: Coroutine[Any, Any, None]) -> None:
-    """Close what the test has started, also when it fails: uvloop never closes while there are sockets."""
+async def _run_with_cleanup(test: Coroutine[Any, Any, None]) -> None:
+    """Run the test and close its nodes and sockets, even if it fails. Closing uvloop hangs while sockets are open."""
     try:
         await test
     finally:
-        for one in reversed(_alive):
-            await one.close()
+        for endpoint in reversed(_alive):
+            await endpoint.close()
         _alive.clear()
 
 
@@ -60,7 +60,7 @@ def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Any:
 
     def run(*args: Any, loop_factory: Callable[[], asyncio.AbstractEventLoop], **kwargs: Any) -> None:
         with asyncio.Runner(loop_factory=loop_factory) as runner:
-            runner.run(_cleaned(test(*args, **kwargs)))
+            runner.run(_run_with_cleanup(test(*args, **kwargs)))
 
     functools.update_wrapper(run, test)
     del run.__dict__["__wrapped__"]
@@ -76,24 +76,24 @@ def incarnation(name: str, disk: int = 1) -> str:
 
 
 class _Transport(PeerTransport):
-    """Also adds each refusal to its node's events."""
+    """A `PeerTransport` that also records each refusal in its node's events."""
 
     def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
         before = self.refused_by.get(connection.peer)
         super().refused(connection, refusal)
-        if (kept := self.refused_by.get(connection.peer)) is not before:
-            self._consensus.events.append(("refused", connection.peer, kept.reason, kept.detail))
+        if (recorded := self.refused_by.get(connection.peer)) is not before:
+            self._consensus.events.append(("refused", connection.peer, recorded.reason, recorded.detail))
 
 
 @dataclass
 class Node:
-    """`events` tells everything that the transport called back, in order."""
+    """A node that consists only of its transport. `events` records the transport's callbacks in order."""
 
     name: str
     tls: TlsFiles | None = None
     limits: PeerLimits = QUICK
     cluster: str = CLUSTER
-    number: int = 1  # of the disk
+    number: int = 1  # identifies the disk
     disk: FaultyDisk = field(default_factory=FaultyDisk)
     membership: Membership = field(default_factory=Membership)
     state: HelloState = field(default_factory=lambda: HelloState(1, 0, 0))
@@ -153,24 +153,26 @@ class Node:
     def member(self) -> Member:
         return Member(self.name, incarnation(self.name, self.number), self.address, "h:1", "h:2")
 
-    def knows(self, nodes: Sequence[Node | Member], index: int = 1) -> None:
-        found = tuple(sorted((node if isinstance(node, Member) else node.member() for node in nodes), key=lambda m: m.name))
-        self.membership = members.Membership(found, index)
+    def set_members(self, nodes: Sequence[Node | Member], index: int = 1) -> None:
+        sorted_members = tuple(
+            sorted((node if isinstance(node, Member) else node.member() for node in nodes), key=lambda m: m.name)
+        )
+        self.membership = members.Membership(sorted_members, index)
         self.transport.reconcile()
 
     async def restart(self, **changes: Any) -> Node:
-        """The next start on the same disk, at the same address."""
+        """Stop this node, and return a new one that runs on the same disk and address."""
         await self.transport.close()
         node = replace(self, events=[], disk=self.disk.killed(), **changes)
         return await node.start(self.address)
 
 
-async def meet(*nodes: Node) -> None:
-    """Start them, make them members of one cluster, wait until all are connected."""
+async def start_cluster(*nodes: Node) -> None:
+    """Start the nodes, make them members of one cluster, and wait until all are connected."""
     for node in nodes:
         await node.start()
     for node in nodes:
-        node.knows(nodes)
+        node.set_members(nodes)
     names = {node.name for node in nodes}
     await until(lambda: all(node.transport.connected() == names - {node.name} for node in nodes), "all nodes are connected")
 
@@ -188,7 +190,7 @@ def certificates(directory: Path, *names: str, clock: Callable[[], float] = time
 
 
 class Stranger:
-    """A plain socket, with or without TLS, that says what a test wants it to."""
+    """A raw connection, with or without TLS, on which a test can send arbitrary frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -206,13 +208,15 @@ class Stranger:
         self.writer.write(data)
 
     async def read(self) -> Any:
-        """The next frame's value; EOFError (of asyncio) when there is none."""
+        """Read and decode the next frame. Raises `asyncio.IncompleteReadError`, an `EOFError`, if the connection
+        closes first.
+        """
         async with asyncio.timeout(PATIENT):
             (length,) = PREFIX.unpack(await self.reader.readexactly(PREFIX.size))
             return decode(await self.reader.readexactly(length))
 
     async def ended(self) -> None:
-        """Returns when the other side has ended the connection; whatever still comes is dropped."""
+        """Wait until the other side closes the connection, discarding any data."""
         async with asyncio.timeout(PATIENT):
             while True:
                 try:

@@ -1,4 +1,4 @@
-"""A log on a disk in memory, with the state machine that belongs to it, small enough that a few entries fill a segment."""
+"""Helpers for a Raft log on an in-memory disk, with segments so small that a few entries fill one."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def change(index: int, term: int, *names: str) -> LogEntry:
 
 def add(raft_log: RaftLog, *entries: LogEntry) -> None:
     """Append and sync one by one."""
-    for each in entries:
-        raft_log.append([each])
+    for log_entry in entries:
+        raft_log.append([log_entry])
         raft_log.sync()
 
 
@@ -60,26 +60,29 @@ def fill(raft_log: RaftLog, count: int, size: int = 40) -> None:
 
 
 def contents(raft_log: RaftLog) -> list[LogEntry]:
-    found: list[LogEntry] = []
-    while more := raft_log.entries(raft_log.first_index + len(found), 1000):
-        found += more
-    return found
+    entries: list[LogEntry] = []
+    while batch := raft_log.entries(raft_log.first_index + len(entries), 1000):
+        entries += batch
+    return entries
 
 
 def power_losses(make: Callable[[], FaultyDisk], run: Callable[[FaultyDisk], object]) -> Iterator[tuple[str, FaultyDisk]]:
-    """Run once for every change that `run` makes to the disk, each time losing power there; the disk as it may come up again,
-    several for each, and one as a killed process leaves it."""
-    at = 0
+    """Call `run` once for each change that it makes to the disk, and cut the power at that change.
+
+    Yields a description and a disk for several possible states after each power loss, and for the state that a killed process
+    would leave.
+    """
+    change_number = 0
     while True:
-        at += 1
+        change_number += 1
         disk = make()
-        disk.plan(at, Fault.POWER)
+        disk.plan(change_number, Fault.POWER)
         try:
             run(disk)
         except PowerLoss:
             for seed in range(6):
-                yield f"power loss at change {at}, reboot {seed}", copy.deepcopy(disk).rebooted(random.Random(seed))
-            yield f"killed at change {at}", disk.killed()
+                yield f"power loss at change {change_number}, reboot {seed}", copy.deepcopy(disk).rebooted(random.Random(seed))
+            yield f"killed at change {change_number}", disk.killed()
         else:
-            assert at > 1, "nothing was written"
+            assert change_number > 1, "nothing was written"
             return

@@ -25,34 +25,34 @@ def wrong(index: int) -> bytes:
     return b"wrong %d" % index
 
 
-def at(newest: int) -> Agreement:
-    """This node is right, up to here."""
+def agreement_up_to(newest: int) -> Agreement:
+    """Return an `Agreement` whose own node has the right digests up to index `newest`."""
     agreement = Agreement()
     for index in range(1, newest + 1):
         agreement.record(index, right(index))
     return agreement
 
 
-def test_equal_is_equal() -> None:
-    agreement = at(20)
+def test_matching_digests_give_no_verdict() -> None:
+    agreement = agreement_up_to(20)
     assert agreement.newest == (20, right(20))
     for index in (3, 7, 20):
         assert agreement.report("n2", index, right(index)) == 0
     assert agreement.judge("n1", THREE) is None
 
 
-def test_one_who_differs_is_wrong_when_another_is_known_to_agree() -> None:
-    agreement = at(20)
+def test_a_differing_node_is_judged_wrong_once_a_majority_agrees() -> None:
+    agreement = agreement_up_to(20)
     assert agreement.report("n2", 10, wrong(10)) == 10
     assert agreement.judge("n1", THREE) is None  # one against one
     agreement.report("n3", 5, right(5))
-    assert agreement.judge("n1", THREE) is None  # it may have differed since
-    agreement.report("n3", 15, right(15))  # equal later is equal then
+    assert agreement.judge("n1", THREE) is None  # n3 may have diverged after index 5
+    agreement.report("n3", 15, right(15))  # a match at index 15 implies a match at index 10
     assert agreement.judge("n1", THREE) == DigestVerdict(10, frozenset({"n2"}))
 
 
-def test_what_a_majority_shares_is_known_when_enough_have_reported_it() -> None:
-    agreement = at(20)
+def test_the_shared_index_is_the_highest_on_which_a_majority_agrees() -> None:
+    agreement = agreement_up_to(20)
     assert agreement.shared(frozenset({"n1"})) == 20
     assert agreement.shared(THREE) == 0
     agreement.report("n2", 10, wrong(10))
@@ -65,8 +65,8 @@ def test_what_a_majority_shares_is_known_when_enough_have_reported_it() -> None:
     assert agreement.shared(FIVE) == 12
 
 
-def test_this_node_is_wrong_also_when_the_others_first_spoke_of_different_indexes() -> None:
-    agreement = at(20)
+def test_this_node_is_outvoted_even_if_peers_first_report_different_indexes() -> None:
+    agreement = agreement_up_to(20)
     for index in (8, 11, 14):
         agreement.report("n2", index, wrong(index))
     for index in (9, 12, 14):
@@ -84,21 +84,23 @@ def test_this_node_is_wrong_also_when_the_others_first_spoke_of_different_indexe
         ({"n2": wrong, "n3": wrong, "n4": right, "n5": right}, FIVE, {"n2", "n3"}),
         ({"n2": wrong, "n3": wrong, "n4": wrong, "n5": right}, FIVE, {"n1", "n5"}),
         ({"n2": wrong}, frozenset({"n1", "n2"}), None),
-        ({"n9": wrong, "n2": right}, THREE, {"n9"}),  # a learner is judged, and judges nobody
+        ({"n9": wrong, "n2": right}, THREE, {"n9"}),  # a learner can be judged wrong, but has no vote
         ({"n8": wrong, "n9": wrong}, THREE, None),
         ({"n9": wrong}, frozenset({"n1"}), {"n9"}),
         ({"n9": wrong}, frozenset({"n2"}), None),
     ],
 )
-def test_a_majority_of_voters_decides(reports: dict[str, object], voters: frozenset[str], expected: set[str] | None) -> None:
-    agreement = at(20)
-    for name, what in reports.items():
-        agreement.report(name, 10, what(10))  # type: ignore[operator]
+def test_a_majority_of_voters_decides_which_digest_is_wrong(
+    reports: dict[str, object], voters: frozenset[str], expected: set[str] | None
+) -> None:
+    agreement = agreement_up_to(20)
+    for name, digest_at in reports.items():
+        agreement.report(name, 10, digest_at(10))  # type: ignore[operator]
     assert agreement.judge("n1", voters) == (None if expected is None else DigestVerdict(10, frozenset(expected)))
 
 
-def test_reports_from_the_future_wait() -> None:
-    agreement = at(5)
+def test_a_report_ahead_of_this_node_is_compared_once_it_catches_up() -> None:
+    agreement = agreement_up_to(5)
     assert agreement.report("n2", 8, wrong(8)) == 0
     assert agreement.report("n2", 9, wrong(9)) == 0
     for index in (6, 7, 8):
@@ -106,8 +108,8 @@ def test_reports_from_the_future_wait() -> None:
     assert agreement.report("n2", 10, wrong(10)) == 8
 
 
-def test_what_is_forgotten_counts_no_more() -> None:
-    agreement = at(20)
+def test_the_reports_of_a_forgotten_node_no_longer_count() -> None:
+    agreement = agreement_up_to(20)
     agreement.report("n2", 10, wrong(10))
     agreement.report("n3", 15, right(15))
     agreement.forget("n3")
@@ -117,17 +119,17 @@ def test_what_is_forgotten_counts_no_more() -> None:
     assert agreement.judge("n1", THREE) is None
 
 
-def test_a_new_state_begins_anew() -> None:
-    agreement = at(20)
+def test_restarting_from_a_new_state_discards_earlier_digests() -> None:
+    agreement = agreement_up_to(20)
     agreement.report("n2", 10, wrong(10))
     agreement.restart(50, right(50))
     assert agreement.newest == (50, right(50))
-    assert agreement.report("n2", 20, wrong(20)) == 0  # nothing is known here of before
+    assert agreement.report("n2", 20, wrong(20)) == 0  # digests from before the restart are unknown
     assert agreement.report("n2", 50, right(50)) == 0
 
 
-def test_memory_is_bounded() -> None:
-    agreement = at(KEPT * 2)
+def test_the_number_of_stored_digests_is_bounded() -> None:
+    agreement = agreement_up_to(KEPT * 2)
     assert agreement.report("n2", 1, wrong(1)) == 0  # too old to compare
     for index in range(KEPT * 2 + 1, KEPT * 4):
         agreement.report("n2", index, right(index))
@@ -142,9 +144,11 @@ def test_memory_is_bounded() -> None:
     st.dictionaries(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40), max_size=2),
     st.lists(st.tuples(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40)), max_size=80),
 )
-def test_a_majority_that_is_right_is_never_judged(broken: dict[str, int], reports: list[tuple[str, int]]) -> None:
-    """Two of five at most go wrong, each at some index and for ever."""
-    agreement = at(30)
+def test_a_correct_node_is_never_judged_wrong_while_a_majority_is_correct(
+    broken: dict[str, int], reports: list[tuple[str, int]]
+) -> None:
+    """At most two of five nodes diverge, each permanently from some index on."""
+    agreement = agreement_up_to(30)
     for name, index in reports:
         is_wrong = index >= broken.get(name, 1000)
         agreement.report(name, index, b"%s %d" % (name.encode(), index) if is_wrong else right(index))
@@ -161,8 +165,8 @@ def leader() -> Lab:
     return lab
 
 
-def report(lab: Lab, name: str, index: int, what: bytes) -> None:
-    lab.receive(name, AppendReply(lab.node.term, True, lab.raft_log.last_index, 0, index, what))
+def report(lab: Lab, name: str, index: int, reported_digest: bytes) -> None:
+    lab.receive(name, AppendReply(lab.node.term, True, lab.raft_log.last_index, 0, index, reported_digest))
 
 
 def test_a_follower_reports_its_newest_digest_with_every_acknowledgement() -> None:
@@ -174,7 +178,7 @@ def test_a_follower_reports_its_newest_digest_with_every_acknowledgement() -> No
     assert (reply.point, reply.digest) == (2, digest(2))
 
 
-def test_the_leader_stops_who_is_wrong() -> None:
+def test_the_leader_sends_a_divergence_notice_to_a_diverged_follower() -> None:
     lab = leader()
     report(lab, "n2", 2, b"another")
     assert lab.all(DivergenceNotice) == []
@@ -183,43 +187,43 @@ def test_the_leader_stops_who_is_wrong() -> None:
     assert [(name, message) for name, message in lab.sent if isinstance(message, DivergenceNotice)] == [
         ("n2", DivergenceNotice(2, 2))
     ]
-    assert not lab.told.halts
+    assert not lab.events.halts
 
 
-def test_a_leader_that_is_wrong_stops_itself() -> None:
+def test_a_diverged_leader_halts() -> None:
     lab = leader()
     report(lab, "n2", 2, b"another")
     report(lab, "n3", 2, b"another")
-    (error,) = lab.told.halts
+    (error,) = lab.events.halts
     assert isinstance(error, Diverged)
     assert "entry 2" in str(error)
 
 
-def test_a_follower_believes_its_leader_only() -> None:
+def test_a_follower_accepts_a_divergence_notice_only_from_its_current_leader() -> None:
     lab = Lab(1)
     lab.follow("n2", 4)
     lab.receive("n3", DivergenceNotice(4, 1))
     lab.receive("n2", DivergenceNotice(3, 1))
-    assert not lab.told.halts
+    assert not lab.events.halts
     lab.receive("n2", DivergenceNotice(4, 1))
-    assert isinstance(lab.told.halts[0], Diverged)
+    assert isinstance(lab.events.halts[0], Diverged)
 
 
-def test_what_is_not_committed_has_no_digest() -> None:
+def test_a_digest_report_for_an_uncommitted_index_is_ignored() -> None:
     lab = leader()
     report(lab, "n2", 1 << 60, b"another")
     report(lab, "n3", 0, b"another")
     assert lab.node.agreement._reported == {}
 
 
-def test_another_disk_under_the_name_begins_with_a_clean_record() -> None:
+def test_a_node_re_added_with_a_new_disk_does_not_inherit_its_divergence() -> None:
     lab = leader()
     report(lab, "n2", 2, b"another")
-    for change in (lambda now: members.remove(now, "n2"), lambda now: members.add(now, member("n2", 999))):
+    for change in (lambda current: members.remove(current, "n2"), lambda current: members.add(current, member("n2", 999))):
         lab.node.change(change, change)
         lab.ack("n3")  # it confirms the removal
         lab.ack("n3")
-        assert lab.told.answers[change] == 1
+        assert lab.events.answers[change] == 1
     report(lab, "n3", 2, digest(2))
     report(lab, "n2", 2, digest(2))
     assert lab.all(DivergenceNotice) == []

@@ -17,14 +17,14 @@ from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
 from keelfs.tls.certificates import CertificateError, describe, describe_all, make_ca, make_client
 from keelfs.tls.contexts import Contexts, TlsFiles
 from tests.kit.waiting import until
-from tests.unit.raft.peer_nodes import Node, certificates, meet, on_both_loops
+from tests.unit.raft.peer_nodes import Node, certificates, on_both_loops, start_cluster
 
 
 def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def test_steps_work_only_in_order_can_be_repeated_and_keep_other_cas(tmp_path: Path) -> None:
+def test_ca_rotation_steps_are_ordered_idempotent_and_keep_other_cas(tmp_path: Path) -> None:
     other, ours = make_ca(tmp_path / "other"), tmp_path / "ours"
     certificates(ours, "n1")
     (ours / "ca.crt").write_bytes(other.read_bytes() + (ours / "ca.crt").read_bytes())
@@ -41,12 +41,12 @@ def test_steps_work_only_in_order_can_be_repeated_and_keep_other_cas(tmp_path: P
         assert (add_ca(ours), reissue(ours), contents(ours)) == (new, [], before)
         assert drop_ca(ours) not in (None, new)
         assert drop_ca(ours) is None
-        assert [one.name for one in describe_all(ours / "ca.crt")] == [describe(other).name, new]
+        assert [ca.name for ca in describe_all(ours / "ca.crt")] == [describe(other).name, new]
 
 
 @contextlib.contextmanager
 def interrupted(after: int) -> Iterator[Iterator[int]]:
-    """Ctrl-C after so many changes of names. Yields their counter."""
+    """Simulate Ctrl-C after call number `after` (from 0) of `os.link` or `os.replace`. Yields the call counter."""
     count = itertools.count()
 
     def failing(real: Any) -> Any:
@@ -101,29 +101,29 @@ async def test_a_node_of_the_dropped_ca_is_disconnected_and_the_others_reconnect
     add_ca(ours)
     thief = Node("n2", TlsFiles.of(shutil.copytree(ours, tmp_path / "stolen"), "n2"))
     a, b = (Node(name, TlsFiles.of(ours, name)) for name in ("n1", "n3"))
-    await meet(a, thief, b)
+    await start_cluster(a, thief, b)
     reissue(ours)
     drop_ca(ours)
     await until(lambda: thief.is_connected() and a.is_connected("n3") and b.is_connected("n1"))
 
 
-def test_a_ca_whose_key_is_lost_is_replaced_from_public_files_and_each_step_accepts_the_one_before(tmp_path: Path) -> None:
-    other, lost, found = make_ca(tmp_path / "other"), tmp_path / "lost", tmp_path / "found"
+def test_a_ca_whose_key_is_lost_can_be_rotated_from_the_public_certificates(tmp_path: Path) -> None:
+    other, lost, recovered = make_ca(tmp_path / "other"), tmp_path / "lost", tmp_path / "found"
     certificates(lost, "n1")
-    found.mkdir()
-    (found / "ca.crt").write_bytes(other.read_bytes() + (lost / "ca.crt").read_bytes())
+    recovered.mkdir()
+    (recovered / "ca.crt").write_bytes(other.read_bytes() + (lost / "ca.crt").read_bytes())
     with pytest.raises(CertificateError, match="add-ca --key-lost"):
-        add_ca(found)
+        add_ca(recovered)
     with pytest.raises(CertificateError, match=r"Put the NAME\.crt of each node"):
-        add_ca(found, is_key_lost=True)
+        add_ca(recovered, is_key_lost=True)
     for name in ("n1.crt", "admin.crt"):
-        shutil.copy(lost / name, found)
-    new = add_ca(found, is_key_lost=True)
-    assert add_ca(found, is_key_lost=True) == new
-    node = Contexts(TlsFiles(str(found / "ca.crt"), str(lost / "n1.crt"), str(lost / "n1.key")))
-    assert reissue(found) == [found / "admin.crt", found / "n1.crt"]
-    assert add_ca(found, is_key_lost=True) == new
-    assert node.accepts(Contexts(TlsFiles.of(found, "admin")).standing().own)
-    assert describe(found / "n1.crt").hosts == describe(lost / "n1.crt").hosts
-    assert drop_ca(found) == describe(lost / "ca.crt").name
-    assert [one.name for one in describe_all(found / "ca.crt")] == [describe(other).name, new]
+        shutil.copy(lost / name, recovered)
+    new = add_ca(recovered, is_key_lost=True)
+    assert add_ca(recovered, is_key_lost=True) == new
+    node = Contexts(TlsFiles(str(recovered / "ca.crt"), str(lost / "n1.crt"), str(lost / "n1.key")))
+    assert reissue(recovered) == [recovered / "admin.crt", recovered / "n1.crt"]
+    assert add_ca(recovered, is_key_lost=True) == new
+    assert node.accepts(Contexts(TlsFiles.of(recovered, "admin")).standing().own)
+    assert describe(recovered / "n1.crt").hosts == describe(lost / "n1.crt").hosts
+    assert drop_ca(recovered) == describe(lost / "ca.crt").name
+    assert [ca.name for ca in describe_all(recovered / "ca.crt")] == [describe(other).name, new]

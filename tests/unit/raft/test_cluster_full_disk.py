@@ -24,7 +24,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pyte
     wal = WalOptions(first_segment_bytes=16 << 10, room=Mock(can_spare=lambda _: False))
     monkeypatch.setattr("tests.unit.raft.cluster_in_process.RAFT_LOG", RaftLogOptions(wal))
     cluster = Cluster(tmp_path, timing=getattr(request, "param", PATIENT))
-    await cluster.found(3)
+    await cluster.bootstrap(3)
     monkeypatch.setattr("keelfs.raft.cluster.replicator.free_bytes", lambda _: 0)
     yield cluster
     await cluster.stop()
@@ -35,24 +35,24 @@ def payload(number: int) -> bytes:
 
 
 async def test_a_follower_that_is_slightly_behind_needs_no_state_image(cluster: Cluster) -> None:
-    """Neither disk would have room for one."""
+    """Neither the leader's nor the follower's disk has room for an image."""
     leader, follower = cluster.leader(), cluster.nodes["n3"]
     for number in range(20):
         await cluster.propose(payload(number))
-    await cluster.even()
+    await cluster.converge()
     await follower.stop()
     for number in range(20, 25):
         await cluster.propose(payload(number))
-    first, leader.machine.index_durable = leader.up.status().log_first, leader.machine.index_applied
-    leader.up.trim(leader.machine.index_durable)
-    await until(lambda: leader.up.status().log_first > first, "the log to be trimmed")
+    first, leader.machine.index_durable = leader.running.status().log_first, leader.machine.index_applied
+    leader.running.trim(leader.machine.index_durable)
+    await until(lambda: leader.running.status().log_first > first, "the log to be trimmed")
     await follower.start()
-    await cluster.even()
+    await cluster.converge()
     assert follower.machine.installed == 0
 
 
 @pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])
-async def test_no_entry_is_lost_when_small_segments_do_not_fit_either(
+async def test_no_acknowledged_entry_is_lost_if_even_a_small_segment_does_not_fit(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     acknowledged = set[str]()
@@ -67,14 +67,14 @@ async def test_no_entry_is_lost_when_small_segments_do_not_fit_either(
 
     for number in range(5):
         await propose(number)
-    await cluster.even()
+    await cluster.converge()
     with monkeypatch.context() as patches:
         patches.setattr(RealDisk, "allocate", Mock(side_effect=OSError(errno.ENOSPC, "no space left on device")))
         while await propose(number := number + 1):
             pass
     await until(lambda: propose(100), "the log to accept entries again")
-    await cluster.even()
-    assert not any(node.up.failed.done() for node in cluster.nodes.values())
+    await cluster.converge()
+    assert not any(node.running.failed.done() for node in cluster.nodes.values())
     await cluster.stop()
     for node in cluster.nodes.values():
         await node.start()

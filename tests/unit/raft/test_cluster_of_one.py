@@ -1,4 +1,4 @@
-"""A cluster of one on a disk that the test holds still, fills or breaks: group commit, bounds, fail-stop, start."""
+"""A cluster of one on a disk that the test blocks, fills or breaks: group commit, bounds, fail-stop and startup."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.kit.waiting import until
 DIRECTORY = "/node"
 DEADLINE_S = 60
 SMALL = WalOptions(segment_bytes=FIRST_RECORD + 1024, first_segment_bytes=FIRST_RECORD + 1024)
-MEDIUM = WalOptions(segment_bytes=256 << 10)  # one is enough for most tests here, and cheap to hold in memory
+MEDIUM = WalOptions(segment_bytes=256 << 10)  # one segment is enough for most tests, and uses little memory
 
 
 def options_with(wal: WalOptions, **more: Any) -> ClusterOptions:
@@ -63,7 +63,7 @@ class Counter:
 
 
 class Gate:
-    """Holds the writer thread inside a write until it is opened."""
+    """Blocks the writer thread inside a write until `open` is called."""
 
     def __init__(self, disk: FaultyDisk) -> None:
         self.entered, self._open = threading.Event(), threading.Event()
@@ -103,7 +103,7 @@ async def started(disk: FaultyDisk, state: Counter, options: ClusterOptions = DE
 
 
 async def test_proposals_that_arrive_during_a_sync_share_the_next_one() -> None:
-    """And the loop runs on meanwhile: the test itself is on it."""
+    """The event loop must stay responsive during the sync, because the test itself runs on it."""
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, policy=FixedPolicy(inline=False))
     gate = Gate(disk)
@@ -116,29 +116,29 @@ async def test_proposals_that_arrive_during_a_sync_share_the_next_one() -> None:
     gate.open()
     assert await asyncio.gather(first, *others) == list(range(1, 502))
     assert len(disk.writes) - writes == 2
-    assert replicator.counters.in_thread == 3  # with the leader's first entry
+    assert replicator.counters.in_thread == 3  # including the leader's first entry
     await replicator.stop()
 
 
-async def test_proposals_of_one_turn_of_the_loop_share_one_sync_inline() -> None:
+async def test_proposals_of_one_loop_iteration_share_one_inline_sync() -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state)
     writes = len(disk.writes)
     assert await asyncio.gather(*[replicator.propose(b"x") for _ in range(300)]) == list(range(1, 301))
     assert len(disk.writes) - writes == 1
-    assert replicator.counters.inline == 2  # with the leader's first entry
+    assert replicator.counters.inline == 2  # including the leader's first entry
     await replicator.stop()
 
 
-async def test_the_next_batch_is_synced_while_the_last_is_applied() -> None:
+async def test_the_next_batch_is_synced_while_the_previous_one_is_applied() -> None:
     disk = FaultyDisk()
-    gate_of_second = threading.Event()
-    seen: list[bool] = []
+    second_write_began = threading.Event()
+    overlapped: list[bool] = []
 
     class Slow(Counter):
         def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
             if payload == b"1":
-                seen.append(gate_of_second.wait(DEADLINE_S))
+                overlapped.append(second_write_began.wait(DEADLINE_S))
             return super().apply(index, term, payload, hint)
 
     state = Slow()
@@ -152,7 +152,7 @@ async def test_the_next_batch_is_synced_while_the_last_is_applied() -> None:
                 entered.set()
                 assert opened.wait(DEADLINE_S)
             else:
-                gate_of_second.set()
+                second_write_began.set()
 
     disk.before_write = before_write
     first = replicator.propose(b"1")
@@ -166,12 +166,12 @@ async def test_the_next_batch_is_synced_while_the_last_is_applied() -> None:
     replicator.on_ready = flush_once
     opened.set()
     assert (await first, await second) == (1, 2)
-    assert seen == [True]
+    assert overlapped == [True]
     await replicator.stop()
 
 
 @pytest.mark.parametrize("inline", [True, False])
-async def test_an_entry_submitted_by_an_answer_is_applied_after_its_predecessors(inline: bool) -> None:
+async def test_an_entry_submitted_from_a_callback_is_applied_after_its_predecessors(inline: bool) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, policy=FixedPolicy(inline=inline))
     last: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -187,7 +187,7 @@ async def test_an_entry_submitted_by_an_answer_is_applied_after_its_predecessors
     await replicator.stop()
 
 
-async def test_a_batch_is_bounded() -> None:
+async def test_a_write_batch_is_limited_to_batch_bytes_max() -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, options_with(MEDIUM, batch_bytes_max=800))
     writes = len(disk.writes)
@@ -202,20 +202,20 @@ async def test_a_batch_is_bounded() -> None:
     ("options", "capacity"),
     [(options_with(MEDIUM, queue_entries_max=4), 5), (options_with(MEDIUM, queue_bytes_max=320), 10)],
 )
-async def test_a_full_queue_refuses_and_takes_again_later(options: ClusterOptions, capacity: int) -> None:
+async def test_a_full_queue_refuses_proposals_until_it_drains(options: ClusterOptions, capacity: int) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, options)
-    taken = [replicator.propose(bytes(32)) for _ in range(capacity)]
+    accepted = [replicator.propose(bytes(32)) for _ in range(capacity)]
     with pytest.raises(Refused) as refused:
         await replicator.propose(bytes(32))
     assert refused.value.errno == errno.EAGAIN
-    await asyncio.gather(*taken)
+    await asyncio.gather(*accepted)
     assert await replicator.propose(bytes(32)) == capacity + 1
     await replicator.stop()
 
 
 @pytest.mark.parametrize("inline", [True, False])
-async def test_a_full_disk_refuses_the_batch_and_the_next_one_takes_its_indexes(inline: bool) -> None:
+async def test_a_full_disk_refuses_a_batch_and_the_next_batch_reuses_its_indexes(inline: bool) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, policy=FixedPolicy(inline=inline))
     assert await replicator.propose(b"1") == 1
@@ -265,7 +265,7 @@ async def test_a_failing_apply_rejects_the_batch_whose_sync_is_under_way() -> No
 
 
 @pytest.mark.parametrize("inline", [True, False])
-async def test_a_failing_answer_stops_the_replicator_instead_of_leaving_the_others_waiting(inline: bool) -> None:
+async def test_a_failing_callback_stops_the_replicator_and_fails_pending_proposals(inline: bool) -> None:
     replicator = await started(FaultyDisk(), Counter(), policy=FixedPolicy(inline=inline))
 
     def broken(_: object) -> None:
@@ -278,18 +278,18 @@ async def test_a_failing_answer_stops_the_replicator_instead_of_leaving_the_othe
     await replicator.stop()
 
 
-async def test_replay_runs_in_bounded_pieces_and_lets_the_loop_turn() -> None:
+async def test_replay_runs_in_bounded_batches_and_yields_to_the_event_loop() -> None:
     disk = FaultyDisk()
     replicator = await started(disk, Counter())
     await asyncio.gather(*[replicator.propose(b"%03d" % number) for number in range(100)])
     await replicator.stop()
     state = Counter()
     replicator = make(disk, state, options_with(MEDIUM, flow=Flow(handed_bytes=400)))
-    seen: set[int] = set()
+    observed_indexes: set[int] = set()
 
     async def watch() -> None:
         while True:
-            seen.add(state.index_applied)
+            observed_indexes.add(state.index_applied)
             await asyncio.sleep(0)
 
     watcher = asyncio.create_task(watch())
@@ -297,13 +297,13 @@ async def test_replay_runs_in_bounded_pieces_and_lets_the_loop_turn() -> None:
     await replicator.replayed()
     watcher.cancel()
     assert state.payloads == [b"%03d" % number for number in range(100)]
-    assert len(seen) > 5
+    assert len(observed_indexes) > 5
     await replicator.stop()
 
 
-async def test_a_new_log_continues_after_the_state() -> None:
+async def test_a_new_log_starts_after_the_states_applied_index() -> None:
     disk = FaultyDisk()
-    for last in (1000, 1002):  # the second time the log is there
+    for last in (1000, 1002):  # in the second round, the log already exists
         replicator = await started(disk, Counter(last))
         await replicator.propose(b"x")
         assert replicator.status().index_applied == last + 2
@@ -328,7 +328,7 @@ async def test_a_log_that_begins_after_the_state_is_refused() -> None:
     await replicator.stop()
 
 
-async def test_a_log_that_ends_before_the_state_lost_something() -> None:
+async def test_a_log_that_ends_before_the_state_is_refused() -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state)
     await replicator.propose(b"x")
@@ -337,7 +337,7 @@ async def test_a_log_that_ends_before_the_state_lost_something() -> None:
         await make(disk, Counter(5)).start()
 
 
-async def test_a_state_that_cannot_apply_an_entry_at_start_keeps_the_node_down() -> None:
+async def test_an_apply_error_during_replay_stops_the_node() -> None:
     disk = FaultyDisk()
     replicator = await started(disk, Counter())
     with pytest.raises(Stopped):
@@ -368,7 +368,7 @@ async def test_a_read_does_not_wait_for_a_sync_that_hangs() -> None:
 
 
 @pytest.mark.parametrize("name", ["hard_state", "peers"])
-async def test_a_damaged_file_that_matters_only_to_other_nodes_can_be_deleted(name: str) -> None:
+async def test_a_single_server_starts_after_deleting_a_damaged_vote_or_peers_file(name: str) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, Counter())
     await replicator.propose(b"kept")
@@ -384,7 +384,7 @@ async def test_a_damaged_file_that_matters_only_to_other_nodes_can_be_deleted(na
     await replicator.stop()
 
 
-async def test_the_advice_for_an_old_hard_state_keeps_the_log() -> None:
+async def test_the_error_for_a_stale_hard_state_advises_deleting_only_that_file() -> None:
     disk = FaultyDisk()
     await (await started(disk, Counter())).stop()
     old_copy = atomic_file.load(disk, DIRECTORY, "hard_state", 4096)
@@ -396,7 +396,7 @@ async def test_the_advice_for_an_old_hard_state_keeps_the_log() -> None:
 
 
 async def test_a_directory_that_lost_its_members_does_not_become_a_single_server() -> None:
-    """It may belong to a node of a larger cluster, whose log is empty after it has installed a state image."""
+    """The directory may belong to a node of a larger cluster, whose log is empty after it has installed a state image."""
     disk, state = FaultyDisk(), Counter()
     await (await started(disk, state)).stop()
     for name in disk.list(f"{DIRECTORY}/wal"):
@@ -407,7 +407,7 @@ async def test_a_directory_that_lost_its_members_does_not_become_a_single_server
     assert "base" not in disk.list(DIRECTORY)
 
 
-async def test_it_leads_without_opening_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_single_server_leads_without_opening_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.socket", None)
     replicator = await started(FaultyDisk(), Counter())
     monkeypatch.undo()
@@ -430,18 +430,18 @@ async def test_a_start_without_room_for_its_first_entry_fails_and_loses_nothing(
     assert state.payloads == [b"kept"]
 
 
-async def test_a_directory_in_use_is_refused_and_free_after_stop() -> None:
+async def test_the_data_directory_is_locked_until_the_replicator_stops() -> None:
     disk = FaultyDisk()
     replicator = await started(disk, Counter())
     with pytest.raises(OSError, match="in use") as error:
         await make(disk, Counter()).start()
     assert error.value.errno == errno.EBUSY
     await replicator.stop()
-    again = await started(disk, Counter())
-    await again.stop()
+    restarted = await started(disk, Counter())
+    await restarted.stop()
 
 
-async def test_without_room_for_a_whole_segment_the_log_goes_on_in_small_ones() -> None:
+async def test_the_log_uses_small_segments_if_a_full_size_segment_does_not_fit() -> None:
     disk = FaultyDisk()
     replicator = ClusterReplicator(
         DIRECTORY,
@@ -464,21 +464,21 @@ async def test_without_room_for_a_whole_segment_the_log_goes_on_in_small_ones() 
     await replicator.stop()
 
 
-def test_an_identity_is_made_once_and_survives_a_power_loss_while_it_is_made() -> None:
+def test_creating_an_identity_is_atomic_across_a_power_loss() -> None:
     for changes in range(1, 8):
         disk = FaultyDisk()
         disk.plan(changes, Fault.POWER)
         try:
-            made = load_or_create(disk, DIRECTORY)
+            created = load_or_create(disk, DIRECTORY)
         except PowerLoss:
-            made = None
+            created = None
         for seed in range(10):
             later = load_or_create(disk.rebooted(random.Random(seed)), DIRECTORY)
-            assert made in (None, later)
-    assert made is not None
-    assert load_or_create(disk, DIRECTORY) == made
-    assert made.node_id != made.cluster_id
-    assert len(made.owner) == 16
+            assert created in (None, later)
+    assert created is not None
+    assert load_or_create(disk, DIRECTORY) == created
+    assert created.node_id != created.cluster_id
+    assert len(created.owner) == 16
 
 
 @pytest.mark.parametrize(

@@ -37,8 +37,8 @@ def uuids(first: int = 70) -> object:
     return iter(uuid.UUID(int=number) for number in range(first, first + 9)).__next__
 
 
-def found(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> Membership:
-    me = seat(load_or_create(disk, DIRECTORY, uuids()))  # type: ignore[arg-type]
+def bootstrap(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> Membership:
+    me = member_for(load_or_create(disk, DIRECTORY, uuids()))  # type: ignore[arg-type]
     return found_cluster(
         disk,
         DIRECTORY,
@@ -50,13 +50,13 @@ def found(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> Member
     )
 
 
-def found_or_founded(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> bool:
-    """Whether it was still to be done."""
+def ensure_founded(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> bool:
+    """Found the cluster unless the directory already belongs to one. Return whether this call founded it."""
     if is_of_node(disk, DIRECTORY):
         with pytest.raises(Refused, match="belongs to a cluster"):
-            found(disk, state_index, state_term)
+            bootstrap(disk, state_index, state_term)
         return False
-    found(disk, state_index, state_term)
+    bootstrap(disk, state_index, state_term)
     return True
 
 
@@ -70,12 +70,12 @@ def identity_of(disk: FaultyDisk) -> NodeIdentity:
     return identity
 
 
-def seat(identity: NodeIdentity) -> Member:
+def member_for(identity: NodeIdentity) -> Member:
     return Member("n1", identity.node_id, "a:1", "a:2", "a:3")
 
 
 def single_node(disk: FaultyDisk, entries: int) -> None:
-    """What a single node leaves behind."""
+    """Create the directory of a single server whose log has `entries` entries."""
     owner = load_or_create(disk, DIRECTORY, uuids()).owner  # type: ignore[arg-type]
     found_cluster(disk, DIRECTORY, single(identity_of(disk).node_id), options=WAL, housekeeper=InlineHousekeeper())
     wal = Wal.open(f"{DIRECTORY}/wal", WAL, disk=disk, owner=owner, housekeeper=InlineHousekeeper())
@@ -90,17 +90,17 @@ def single_node(disk: FaultyDisk, entries: int) -> None:
 
 def test_an_empty_directory_becomes_a_cluster_of_one() -> None:
     disk = FaultyDisk()
-    membership = found(disk)
-    assert membership == initial(seat(identity_of(disk)))
+    membership = bootstrap(disk)
+    assert membership == initial(member_for(identity_of(disk)))
     raft_log = opened(disk, identity=identity_of(disk))
     assert raft_log.membership == membership
     assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (0, 1, "n1")
 
 
-def test_a_single_nodes_log_is_kept() -> None:
+def test_founding_keeps_a_single_nodes_log() -> None:
     disk = FaultyDisk()
     single_node(disk, 30)
-    membership = found(disk)
+    membership = bootstrap(disk)
     raft_log = opened(disk, 12, identity=identity_of(disk))
     assert contents(raft_log) == [entry(index) for index in range(1, 31)]
     assert (raft_log.membership, raft_log.membership_at(12)) == (membership, membership)
@@ -109,44 +109,45 @@ def test_a_single_nodes_log_is_kept() -> None:
     add(raft_log, entry(31, 2))
 
 
-def test_a_single_nodes_log_that_the_state_holds_completely_is_dropped_so_that_others_begin_with_the_state() -> None:
+def test_founding_drops_a_log_that_the_state_fully_covers() -> None:
+    """Nodes that join later then start from a state image."""
     disk = FaultyDisk()
     single_node(disk, 30)
-    found(disk, 30)
+    bootstrap(disk, 30)
     raft_log = opened(disk, 30, identity=identity_of(disk))
     assert (raft_log.base_index, raft_log.base_term, raft_log.last_index) == (30, 1, 30)
 
 
-def test_a_restored_state_comes_with_the_index_and_term_of_its_image() -> None:
+def test_founding_on_a_restored_state_uses_the_images_index_and_term() -> None:
     disk = FaultyDisk()
-    found(disk, 5000, 17)
+    bootstrap(disk, 5000, 17)
     raft_log = opened(disk, 5000, identity=identity_of(disk))
     assert (raft_log.base_index, raft_log.base_term, raft_log.last_index) == (5000, 17, 5000)
     assert (raft_log.term, raft_log.voted_for) == (17, "n1")
 
 
-def test_nobody_founds_twice_nor_on_a_cluster_nodes_log() -> None:
+def test_founding_is_refused_in_the_directory_of_a_cluster_node() -> None:
     disk = FaultyDisk()
-    found(disk)
+    bootstrap(disk)
     with pytest.raises(Refused, match="belongs to a cluster"):
-        found(disk)
+        bootstrap(disk)
     disk = FaultyDisk()
     join(disk)
     with pytest.raises(Refused, match="belongs to a cluster"):
-        found(disk)
-    for more in ([entry(1)], [entry(1, 2)], [change(1, 1, "n1")]):
+        bootstrap(disk)
+    for entries in ([entry(1)], [entry(1, 2)], [change(1, 1, "n1")]):
         disk = FaultyDisk()
         raft_log = opened(disk, identity=load_or_create(disk, DIRECTORY))
         raft_log.save_vote(2, "")
-        add(raft_log, *more)
+        add(raft_log, *entries)
         raft_log.close()
         with pytest.raises(LogCorrupt, match="has a log, but the file `base`"):
-            found(disk)
+            bootstrap(disk)
     assert not disk._locks
     assert not disk._handles
 
 
-def test_the_member_must_be_this_very_disk() -> None:
+def test_the_founding_member_needs_this_disks_id_and_a_valid_name() -> None:
     disk = FaultyDisk()
     with pytest.raises(Refused, match="is the disk"):
         found_cluster(disk, DIRECTORY, member("n1"), options=WAL, housekeeper=InlineHousekeeper())
@@ -155,11 +156,11 @@ def test_the_member_must_be_this_very_disk() -> None:
         found_cluster(disk, DIRECTORY, Member("N 1", me.node_id, "a:1", "a:2", "a:3"), options=WAL)
 
 
-def test_a_running_server_keeps_others_off() -> None:
+def test_founding_and_joining_are_refused_while_a_server_is_running() -> None:
     disk = FaultyDisk()
-    found(disk)
+    bootstrap(disk)
     raft_log = opened(disk, identity=identity_of(disk))
-    for call in (lambda: found(disk), lambda: join(disk)):
+    for call in (lambda: bootstrap(disk), lambda: join(disk)):
         with pytest.raises(OSError, match="in use"):
             call()
     raft_log.close()
@@ -167,15 +168,15 @@ def test_a_running_server_keeps_others_off() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize(("state_index", "state_term"), [(0, 1), (40, 6)])
-def test_power_may_fail_at_any_change_while_a_cluster_is_founded(state_index: int, state_term: int) -> None:
-    """Founded again afterwards, or founded already: the same cluster."""
-    again = 0
-    for what, disk in power_losses(FaultyDisk, lambda disk: found(disk, state_index, state_term)):
-        again += found_or_founded(disk, state_index, state_term)
+def test_founding_survives_a_power_loss_at_any_step(state_index: int, state_term: int) -> None:
+    """The result is the same cluster, whether or not founding has to be repeated."""
+    repeats = 0
+    for scenario, disk in power_losses(FaultyDisk, lambda disk: bootstrap(disk, state_index, state_term)):
+        repeats += ensure_founded(disk, state_index, state_term)
         raft_log = opened(disk, state_index, identity=identity_of(disk))
-        assert raft_log.membership == initial(seat(identity_of(disk))), what
-        assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (state_index, state_term, "n1"), what
-    assert again
+        assert raft_log.membership == initial(member_for(identity_of(disk))), scenario
+        assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (state_index, state_term, "n1"), scenario
+    assert repeats
 
 
 @pytest.mark.full
@@ -185,19 +186,19 @@ def test_a_single_nodes_log_survives_a_power_loss_while_a_cluster_is_founded() -
         single_node(disk, 9)
         return disk
 
-    for what, disk in power_losses(make, found):
-        found_or_founded(disk)
-        assert contents(opened(disk, 4, identity=identity_of(disk))) == [entry(index) for index in range(1, 10)], what
+    for scenario, disk in power_losses(make, bootstrap):
+        ensure_founded(disk)
+        assert contents(opened(disk, 4, identity=identity_of(disk))) == [entry(index) for index in range(1, 10)], scenario
 
 
 # -- joining -----------------------------------------------------------------------------------------------------------------
 
 
-def test_who_joins_has_the_clusters_id_and_a_disk_of_its_own(tmp_path: Path) -> None:
-    one, two = (join_cluster(RealDisk(), str(tmp_path / name), CLUSTER.upper()) for name in ("a", "b"))
-    assert one.cluster_id == two.cluster_id == CLUSTER
-    assert one.node_id != two.node_id
-    assert join_cluster(RealDisk(), str(tmp_path / "a"), CLUSTER) == one
+def test_a_joining_node_gets_the_cluster_id_and_its_own_node_id(tmp_path: Path) -> None:
+    first, second = (join_cluster(RealDisk(), str(tmp_path / name), CLUSTER.upper()) for name in ("a", "b"))
+    assert first.cluster_id == second.cluster_id == CLUSTER
+    assert first.node_id != second.node_id
+    assert join_cluster(RealDisk(), str(tmp_path / "a"), CLUSTER) == first
     (tmp_path / "a" / "state").mkdir()
     with pytest.raises(Refused, match="a log or a state"):
         join_cluster(RealDisk(), str(tmp_path / "a"), CLUSTER)
@@ -209,7 +210,7 @@ def test_a_prepared_directory_starts_without_members() -> None:
     assert (raft_log.membership, raft_log.last_index, raft_log.term) == (Membership(), 0, 0)
 
 
-def test_nobody_joins_with_a_past() -> None:
+def test_joining_needs_an_unused_directory_and_a_valid_cluster_id() -> None:
     disk = FaultyDisk()
     create(disk, DIRECTORY, str(uuid.UUID(int=6)))
     with pytest.raises(Refused, match="belongs to cluster"):
@@ -226,7 +227,7 @@ def test_nobody_joins_with_a_past() -> None:
         join(FaultyDisk(), "../../etc")
 
 
-def test_a_node_that_joined_and_lost_its_log_or_its_vote_stays_down() -> None:
+def test_a_joined_node_that_lost_its_log_or_vote_refuses_to_start() -> None:
     origin = FaultyDisk()
     identity = join(origin)
     raft_log = opened(origin, identity=identity)
@@ -244,12 +245,12 @@ def test_a_node_that_joined_and_lost_its_log_or_its_vote_stays_down() -> None:
 
 
 @pytest.mark.full
-def test_power_may_fail_at_any_change_while_a_directory_is_prepared() -> None:
-    for what, disk in power_losses(FaultyDisk, join):
+def test_joining_survives_a_power_loss_at_any_step() -> None:
+    for scenario, disk in power_losses(FaultyDisk, join):
         identity = join(disk)
-        assert identity.cluster_id == CLUSTER, what
+        assert identity.cluster_id == CLUSTER, scenario
         assert opened(disk, identity=identity).membership == Membership()
 
 
-def test_the_options_used_here_are_small() -> None:
+def test_the_harness_log_uses_the_small_wal_options() -> None:
     assert OPTIONS.wal is WAL

@@ -1,4 +1,4 @@
-"""State image files: every bit counts, a crash leaves a whole file or none, and what was received is not asked for twice."""
+"""State image files: all damage is detected, a crash leaves a complete file or none, and transfers resume."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def bytes_of(disk: FaultyDisk, path: str) -> bytes:
     return bytes(disk.names[path].cached)
 
 
-def holding(data: bytes) -> FaultyDisk:
+def disk_with(data: bytes) -> FaultyDisk:
     """A disk with a file of these bytes."""
     disk = FaultyDisk()
     disk.write_durable(disk.open(PATH, create=True), data, 0)
@@ -64,7 +64,7 @@ def image() -> bytes:
     return bytes_of(disk, PATH)
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_an_image_round_trips(tmp_path: Path) -> None:
     disk = RealDisk()
     big = [bytes([n]) * CHUNK_MAX for n in range(5)]
     info = write(disk, path := str(tmp_path / "a.image"), HEADER, [*CHUNKS, *big])
@@ -73,42 +73,42 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["a.image"]
 
 
-def test_a_state_without_chunks_and_a_cluster_without_members() -> None:
+def test_an_image_without_chunks_or_members_round_trips() -> None:
     disk = FaultyDisk()
     header = replace(HEADER, membership=Membership(), digest=b"", cluster_id="", creator="")
     info = write(disk, PATH, header, [])
     assert read_all(disk, PATH) == (header, [], info.checksum)
 
 
-def test_every_flipped_bit_is_noticed(image: bytes) -> None:
-    for at in range(len(image)):
-        for bit in {at % 8, 7} if at < 400 else {at % 8}:
+def test_every_flipped_bit_in_an_image_is_detected(image: bytes) -> None:
+    for offset in range(len(image)):
+        for bit in {offset % 8, 7} if offset < 400 else {offset % 8}:
             damaged = bytearray(image)
-            damaged[at] ^= 1 << bit
+            damaged[offset] ^= 1 << bit
             with pytest.raises(ImageDamaged) as error:
-                read_all(holding(bytes(damaged)), PATH)
+                read_all(disk_with(bytes(damaged)), PATH)
             assert 0 <= error.value.offset <= len(image)
 
 
-def test_a_chunk_is_not_given_out_before_it_is_known_to_be_intact(image: bytes) -> None:
-    at = image.index(b"x" * 3000) + 1500
-    damaged = image[:at] + b"y" + image[at + 1 :]
-    given: list[bytes] = []
-    with ImageReader(holding(damaged), PATH) as reader, pytest.raises(ImageDamaged, match="chunk is damaged"):
-        given.extend(reader.chunks())
-    assert given == [b"first"]
+def test_a_chunk_is_verified_before_it_is_yielded(image: bytes) -> None:
+    offset = image.index(b"x" * 3000) + 1500
+    damaged = image[:offset] + b"y" + image[offset + 1 :]
+    yielded: list[bytes] = []
+    with ImageReader(disk_with(damaged), PATH) as reader, pytest.raises(ImageDamaged, match="chunk is damaged"):
+        yielded.extend(reader.chunks())
+    assert yielded == [b"first"]
 
 
-def test_a_cut_or_longer_file_is_noticed(image: bytes) -> None:
+def test_a_truncated_or_extended_image_is_detected(image: bytes) -> None:
     for size in range(len(image)):
         with pytest.raises(ImageDamaged):
-            read_all(holding(image[:size]), PATH)
-    for more in (b"\0", image):
-        with pytest.raises(ImageDamaged, match="more than a state image"):
-            read_all(holding(image + more), PATH)
+            read_all(disk_with(image[:size]), PATH)
+    for suffix in (b"\0", image):
+        with pytest.raises(ImageDamaged, match="unexpected data after the trailer"):
+            read_all(disk_with(image + suffix), PATH)
 
 
-def test_chunks_that_are_missing_doubled_or_moved_are_noticed(image: bytes) -> None:
+def test_missing_duplicated_or_reordered_chunks_are_detected(image: bytes) -> None:
     starts = [image.index(chunk) - 16 for chunk in CHUNKS]
     ends = [start + 16 + len(chunk) for start, chunk in zip(starts, CHUNKS, strict=True)]
     head, tail = image[: starts[0]], image[ends[-1] :]
@@ -116,24 +116,24 @@ def test_chunks_that_are_missing_doubled_or_moved_are_noticed(image: bytes) -> N
     assert head + b"".join(pieces) + tail == image
     for order in ([0, 1], [1, 2], [0, 0, 1, 2], [1, 0, 2], [0, 2, 1], []):
         with pytest.raises(ImageDamaged):
-            read_all(holding(head + b"".join(pieces[n] for n in order) + tail), PATH)
+            read_all(disk_with(head + b"".join(pieces[n] for n in order) + tail), PATH)
 
 
 @pytest.mark.budget(quick_s=0.2, full_s=1)
-def test_random_bytes_are_no_image(image: bytes, budget: Budget) -> None:
+def test_random_bytes_are_refused_as_an_image(image: bytes, budget: Budget) -> None:
     for seed in budget.seeds():
         rng = random.Random(seed)
         data = rng.choice([rng.randbytes(rng.randrange(5000)), image[: rng.randrange(200)] + rng.randbytes(3000)])
         with pytest.raises(ImageDamaged):
-            read_all(holding(data), PATH)
+            read_all(disk_with(data), PATH)
 
 
-def test_a_header_that_claims_too_much_is_refused_before_anything_is_read(image: bytes) -> None:
-    with pytest.raises(ImageDamaged, match="no state image begins"):
-        read_all(holding(image[:12] + b"\xff\xff\xff\xff" + image[16:]), PATH)
+def test_an_oversized_header_length_is_refused(image: bytes) -> None:
+    with pytest.raises(ImageDamaged, match="invalid state image header"):
+        read_all(disk_with(image[:12] + b"\xff\xff\xff\xff" + image[16:]), PATH)
 
 
-def test_what_no_file_may_have_is_not_written() -> None:
+def test_an_invalid_chunk_or_header_field_size_writes_no_file() -> None:
     for header, chunks in (
         (HEADER, [b""]),
         (HEADER, [b"a", bytes(CHUNK_MAX + 1)]),
@@ -146,13 +146,13 @@ def test_what_no_file_may_have_is_not_written() -> None:
         assert disk.names == {}
 
 
-def test_a_cancelled_or_failing_image_leaves_nothing() -> None:
+def test_a_cancelled_or_failed_image_write_leaves_no_file() -> None:
     disk = FaultyDisk()
-    asked: list[int] = []
+    polls: list[int] = []
 
     def cancelled() -> bool:
-        asked.append(1)
-        return len(asked) == 3
+        polls.append(1)
+        return len(polls) == 3
 
     with pytest.raises(ImageCancelled):
         write(disk, PATH, HEADER, CHUNKS, cancelled)
@@ -171,7 +171,7 @@ def big_chunks() -> list[bytes]:
     return [bytes([n]) * 700_000 for n in range(5)]
 
 
-def test_a_full_or_broken_disk_is_an_error_and_leaves_nothing() -> None:
+def test_an_image_write_to_a_full_or_broken_disk_raises_and_leaves_no_file() -> None:
     for fault in (Fault.NO_SPACE, Fault.SYNC_FAILS):
         change = 0
         while True:
@@ -182,8 +182,8 @@ def test_a_full_or_broken_disk_is_an_error_and_leaves_nothing() -> None:
                 write(disk, PATH, HEADER, big_chunks())
                 break
             except OSError as error:
-                met = error.errno
-            assert (met in (errno.ENOSPC, errno.EIO), disk.names, disk._handles) == (True, {}, {})
+                error_code = error.errno
+            assert (error_code in (errno.ENOSPC, errno.EIO), disk.names, disk._handles) == (True, {}, {})
         assert change > 6
 
 
@@ -216,45 +216,45 @@ def large() -> tuple[ImageMeta, bytes]:
     return info, bytes_of(disk, PATH)
 
 
-def receive(taking: IncomingImage, data: bytes, piece: int, stop: int = FILE_MAX) -> None:
-    while not taking.whole and taking.offset < stop:
-        at = taking.offset
-        assert taking.write(at, data[at : at + piece]) > at
+def receive(incoming: IncomingImage, data: bytes, piece: int, stop: int = FILE_MAX) -> None:
+    while not incoming.whole and incoming.offset < stop:
+        offset = incoming.offset
+        assert incoming.write(offset, data[offset : offset + piece]) > offset
 
 
 @pytest.mark.parametrize("piece", [7000, PIECE_MAX])
-def test_what_is_received_is_the_file(tmp_path: Path, large: tuple[ImageMeta, bytes], piece: int) -> None:
+def test_a_received_image_equals_the_original(tmp_path: Path, large: tuple[ImageMeta, bytes], piece: int) -> None:
     info, data = large
-    taking = IncomingImage(RealDisk(), str(tmp_path), info)
+    incoming = IncomingImage(RealDisk(), str(tmp_path), info)
     with pytest.raises(ValueError, match="are here"):
-        taking.complete()
-    receive(taking, data, piece)
-    path = taking.complete()
+        incoming.complete()
+    receive(incoming, data, piece)
+    path = incoming.complete()
     assert path == str(tmp_path / file_name(1000, 7))
     assert read_all(RealDisk(), path) == (HEADER, big_chunks(), info.checksum)
     assert [path.name for path in tmp_path.iterdir()] == [file_name(1000, 7)]
     with pytest.raises(OSError, match="completed"):
-        taking.write(0, b"x")
-    taking.discard()
+        incoming.write(0, b"x")
+    incoming.discard()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_only_the_next_piece_is_taken(large: tuple[ImageMeta, bytes]) -> None:
+def test_only_the_piece_at_the_current_offset_is_accepted(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
-    taking = IncomingImage(FaultyDisk(), DIRECTORY, info)
-    assert taking.write(100, data[100:200]) == 0
-    assert taking.write(0, data[:100]) == 100
-    assert taking.write(0, b"?" * 100) == 100
-    assert taking.write(100, b"") == 100
+    incoming = IncomingImage(FaultyDisk(), DIRECTORY, info)
+    assert incoming.write(100, data[100:200]) == 0
+    assert incoming.write(0, data[:100]) == 100
+    assert incoming.write(0, b"?" * 100) == 100
+    assert incoming.write(100, b"") == 100
     for offset, piece in ((100, bytes(PIECE_MAX + 1)), (info.size - 1, b"ab")):
-        with pytest.raises(ValueError, match="a piece of"):
-            taking.write(offset, piece)
-    receive(taking, data, PIECE_MAX)
-    assert taking.write(taking.offset, b"") == info.size
-    taking.complete()
+        with pytest.raises(ValueError, match="invalid piece of"):
+            incoming.write(offset, piece)
+    receive(incoming, data, PIECE_MAX)
+    assert incoming.write(incoming.offset, b"") == info.size
+    incoming.complete()
 
 
-def test_an_offer_of_what_no_file_can_be_is_refused(large: tuple[ImageMeta, bytes]) -> None:
+def test_an_image_offer_with_invalid_metadata_is_refused(large: tuple[ImageMeta, bytes]) -> None:
     info, _ = large
     for bad in (
         replace(info, size=10),
@@ -263,32 +263,32 @@ def test_an_offer_of_what_no_file_can_be_is_refused(large: tuple[ImageMeta, byte
         replace(info, index=-1),
     ):
         disk = FaultyDisk()
-        with pytest.raises(ValueError, match="no state image has"):
+        with pytest.raises(ValueError, match="invalid image offer"):
             IncomingImage(disk, DIRECTORY, bad)
         assert disk.names == {}
 
 
-def test_a_restart_resumes_and_another_offer_discards(large: tuple[ImageMeta, bytes]) -> None:
+def test_a_partial_image_is_resumed_after_a_restart_unless_the_offer_differs(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     disk = FaultyDisk()
-    taking = IncomingImage(disk, DIRECTORY, info)
-    receive(taking, data, 300_000, stop=2 << 20)
-    had = taking.offset
-    taking.close()
+    incoming = IncomingImage(disk, DIRECTORY, info)
+    receive(incoming, data, 300_000, stop=2 << 20)
+    received_bytes = incoming.offset
+    incoming.close()
     disk = disk.killed()
-    taking = IncomingImage(disk, DIRECTORY, info)
-    assert had - PIECE_MAX <= taking.offset < had
-    receive(taking, data, PIECE_MAX)
-    taking.close()
+    incoming = IncomingImage(disk, DIRECTORY, info)
+    assert received_bytes - PIECE_MAX <= incoming.offset < received_bytes
+    receive(incoming, data, PIECE_MAX)
+    incoming.close()
     other = replace(info, checksum=b"o" * 32)
-    taking = IncomingImage(disk, DIRECTORY, other)
-    assert taking.offset == 0
+    incoming = IncomingImage(disk, DIRECTORY, other)
+    assert incoming.offset == 0
     assert len(disk.names) == 1
-    taking.discard()
+    incoming.discard()
     assert disk.names == {}
 
 
-def test_power_lost_at_any_moment_of_receiving_costs_one_piece(large: tuple[ImageMeta, bytes]) -> None:
+def test_a_power_loss_while_receiving_loses_at_most_one_piece(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     for seed in range(30):
         rng = random.Random(seed)
@@ -297,13 +297,13 @@ def test_power_lost_at_any_moment_of_receiving_costs_one_piece(large: tuple[Imag
         for _ in range(30):
             disk.plan(rng.randrange(1, 9), Fault.POWER)
             try:
-                taking = IncomingImage(disk, DIRECTORY, info)
-                assert taking.offset >= durable - PIECE_MAX, f"seed {seed}"
-                while not taking.whole:
-                    at = taking.offset
-                    taking.write(at, data[at : at + rng.choice([PIECE_MAX, 400_000])])
-                    durable = taking.offset
-                taking.complete()
+                incoming = IncomingImage(disk, DIRECTORY, info)
+                assert incoming.offset >= durable - PIECE_MAX, f"seed {seed}"
+                while not incoming.whole:
+                    offset = incoming.offset
+                    incoming.write(offset, data[offset : offset + rng.choice([PIECE_MAX, 400_000])])
+                    durable = incoming.offset
+                incoming.complete()
                 break
             except PowerLoss:
                 disk = disk.rebooted(rng)
@@ -317,51 +317,51 @@ def test_power_lost_at_any_moment_of_receiving_costs_one_piece(large: tuple[Imag
 def test_a_received_file_that_is_damaged_is_dropped(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     rng = random.Random(3)
-    for at in (0, 10, 50, info.size - 40, info.size - 1, *(rng.randrange(info.size) for _ in range(5))):
+    for offset in (0, 10, 50, info.size - 40, info.size - 1, *(rng.randrange(info.size) for _ in range(5))):
         disk = FaultyDisk()
-        taking = IncomingImage(disk, DIRECTORY, info)
-        receive(taking, data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :], PIECE_MAX)
+        incoming = IncomingImage(disk, DIRECTORY, info)
+        receive(incoming, data[:offset] + bytes([data[offset] ^ 4]) + data[offset + 1 :], PIECE_MAX)
         with pytest.raises(ImageDamaged):
-            taking.complete()
+            incoming.complete()
         assert disk.names == {}
         assert disk._handles == {}
 
 
-def test_another_intact_image_is_not_taken_for_the_offered_one(large: tuple[ImageMeta, bytes]) -> None:
+def test_an_intact_image_that_differs_from_the_offer_is_refused(large: tuple[ImageMeta, bytes]) -> None:
     info, _ = large
     for header in (replace(HEADER, created_ns=2), replace(HEADER, index=1001)):
         disk = FaultyDisk()
         other = write(disk, PATH, header, big_chunks())
         data = bytes_of(disk, PATH)
         checksum = info.checksum if header.index == 1000 else other.checksum
-        taking = IncomingImage(disk, DIRECTORY, replace(other, index=1000, checksum=checksum))
-        receive(taking, data, PIECE_MAX)
+        incoming = IncomingImage(disk, DIRECTORY, replace(other, index=1000, checksum=checksum))
+        receive(incoming, data, PIECE_MAX)
         with pytest.raises(ImageDamaged, match=r"not the one|another index"):
-            taking.complete()
+            incoming.complete()
 
 
-def test_a_full_disk_while_receiving_is_an_error_after_which_it_goes_on(large: tuple[ImageMeta, bytes]) -> None:
+def test_receiving_an_image_can_continue_after_a_full_disk(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     disk = FaultyDisk()
-    taking = IncomingImage(disk, DIRECTORY, info)
-    receive(taking, data, PIECE_MAX, stop=PIECE_MAX)
+    incoming = IncomingImage(disk, DIRECTORY, info)
+    receive(incoming, data, PIECE_MAX, stop=PIECE_MAX)
     disk.plan(1, Fault.NO_SPACE, part=0.3)
     with pytest.raises(OSError, match="no space"):
-        taking.write(PIECE_MAX, data[PIECE_MAX : 2 * PIECE_MAX])
-    assert taking.offset == PIECE_MAX
-    receive(taking, data, PIECE_MAX)
-    taking.complete()
+        incoming.write(PIECE_MAX, data[PIECE_MAX : 2 * PIECE_MAX])
+    assert incoming.offset == PIECE_MAX
+    receive(incoming, data, PIECE_MAX)
+    incoming.complete()
 
 
-def test_sweep_removes_what_is_not_kept_and_nothing_else(large: tuple[ImageMeta, bytes]) -> None:
+def test_sweep_removes_only_obsolete_images_and_unfinished_writes(large: tuple[ImageMeta, bytes]) -> None:
     info, _ = large
     disk = FaultyDisk()
     write(disk, PATH, HEADER, CHUNKS)
     write(disk, f"{DIRECTORY}/{file_name(1200, 7)}", HEADER, CHUNKS)
     for name in (f"{file_name(1300, 7)}.new", "notes.txt", "000.log"):
         disk.close(disk.open(f"{DIRECTORY}/{name}", create=True))
-    taking = IncomingImage(disk, DIRECTORY, info)
-    taking.close()
+    incoming = IncomingImage(disk, DIRECTORY, info)
+    incoming.close()
     sweep(disk, DIRECTORY, frozenset({file_name(1200, 7)}))
-    left = sorted(path.removeprefix(f"{DIRECTORY}/") for path in disk.names)
-    assert left == sorted([file_name(1200, 7), "notes.txt", "000.log", f"{1000:020d}-{7:020d}-{info.checksum.hex()}.part"])
+    remaining = sorted(path.removeprefix(f"{DIRECTORY}/") for path in disk.names)
+    assert remaining == sorted([file_name(1200, 7), "notes.txt", "000.log", f"{1000:020d}-{7:020d}-{info.checksum.hex()}.part"])

@@ -28,7 +28,7 @@ REPLICATORS: dict[str, Make] = {
 
 
 class Recorder:
-    """Remembers what was applied; `b"boom"` raises."""
+    """A state machine that records applied entries, and raises for the payload `b"boom"`."""
 
     def __init__(self, index_applied: int = 0) -> None:
         self.index_applied = index_applied
@@ -84,7 +84,7 @@ async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     await node.replicator.stop()
 
 
-async def test_the_answer_is_what_apply_returned_for_that_entry(node: Node) -> None:
+async def test_propose_returns_the_result_of_apply(node: Node) -> None:
     hint = object()
     index, payload = await node.replicator.propose(b"one", hint)
     assert payload == b"one"
@@ -110,7 +110,7 @@ async def test_proposals_are_applied_and_answered_in_the_order_of_the_calls(node
     assert indexes == sorted(set(indexes))
 
 
-async def test_a_restart_replays_what_follows_the_state_without_hints(node: Node) -> None:
+async def test_a_restart_replays_unapplied_entries_without_hints(node: Node) -> None:
     indexes = [(await node.replicator.propose(b"%d" % number, "hint"))[0] for number in range(10)]
     await node.restart(index_applied=indexes[3])
     assert node.state.applied == [(index, b"%d" % number, None) for number, index in enumerate(indexes)][4:]
@@ -118,20 +118,20 @@ async def test_a_restart_replays_what_follows_the_state_without_hints(node: Node
     assert index > indexes[-1]
 
 
-async def test_a_read_barrier_reaches_everything_acknowledged(node: Node) -> None:
+async def test_a_read_barrier_covers_all_acknowledged_entries(node: Node) -> None:
     index, _ = await node.replicator.propose(b"one")
     assert await node.replicator.read_barrier() >= index
     assert node.state.index_applied >= index
 
 
 @pytest.mark.parametrize("kind", REPLICATORS)
-async def test_a_read_barrier_before_the_start_gets_stopped(kind: str, tmp_path: Path) -> None:
+async def test_a_read_barrier_before_start_raises_stopped(kind: str, tmp_path: Path) -> None:
     with pytest.raises(Stopped, match="not started"):
         await REPLICATORS[kind](tmp_path / "raft", Recorder()).read_barrier()
 
 
 @pytest.mark.full
-async def test_an_entry_that_is_too_large_is_refused_and_leaves_nothing(node: Node) -> None:
+async def test_an_oversized_entry_is_refused_and_not_logged(node: Node) -> None:
     before = node.replicator.status().index_last
     with pytest.raises(Refused) as refused:
         await node.replicator.propose(bytes(PAYLOAD_MAX + 1))
@@ -141,14 +141,14 @@ async def test_an_entry_that_is_too_large_is_refused_and_leaves_nothing(node: No
     assert (await node.replicator.propose(largest))[1] == largest
 
 
-async def test_a_cancelled_proposal_is_still_applied_and_hurts_nobody(node: Node) -> None:
+async def test_a_cancelled_proposal_is_still_applied_and_does_not_affect_others(node: Node) -> None:
     futures = [node.replicator.propose(b"%d" % number) for number in range(3)]
     futures[1].cancel()
     assert (await futures[2])[1] == b"2"
     assert [payload for _, payload, _ in node.state.applied] == [b"0", b"1", b"2"]
 
 
-async def test_stop_finishes_what_was_accepted_and_takes_no_more(node: Node) -> None:
+async def test_stop_completes_accepted_proposals_and_refuses_new_ones(node: Node) -> None:
     futures = [node.replicator.propose(b"%d" % number) for number in range(100)]
     await node.replicator.stop()
     assert [future.result()[1] for future in futures] == [b"%d" % number for number in range(100)]
@@ -161,7 +161,7 @@ async def test_stop_finishes_what_was_accepted_and_takes_no_more(node: Node) -> 
     assert len(node.state.applied) == 100
 
 
-async def test_an_exception_from_apply_stops_everything(node: Node) -> None:
+async def test_an_exception_from_apply_stops_the_replicator(node: Node) -> None:
     first = node.replicator.propose(b"fine")
     rest = [node.replicator.propose(payload) for payload in (b"boom", b"after", b"later")]
     assert (await first)[1] == b"fine"
@@ -176,7 +176,7 @@ async def test_an_exception_from_apply_stops_everything(node: Node) -> None:
     assert node.replicator.status().role == "stopped"
 
 
-async def test_trimming_keeps_what_is_not_durable_in_the_state(node: Node) -> None:
+async def test_trim_keeps_entries_that_are_not_yet_durable_in_the_state(node: Node) -> None:
     indexes = [(await node.replicator.propose(b"%d" % number))[0] for number in range(10)]
     node.state.index_durable = indexes[4]
     node.replicator.trim(indexes[9])

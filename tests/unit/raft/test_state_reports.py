@@ -25,22 +25,24 @@ def reported(**digests: bytes) -> StateReports:
     ("digests", "voters", "wrong"),
     [
         ({"n1": b"a"}, THREE, ""),
-        ({"n1": b"a", "n2": b"b"}, THREE, ""),  # nobody can tell which
+        ({"n1": b"a", "n2": b"b"}, THREE, ""),  # neither digest has a majority
         ({"n1": b"a", "n2": b"b", "n3": b"c"}, THREE, ""),
         ({"n1": b"a", "n2": b"a"}, THREE, ""),
         ({"n1": b"a", "n2": b"a", "n3": b"b"}, THREE, "n3"),
         ({"n1": b"b", "n2": b"a", "n3": b"a"}, THREE, "n1"),
         ({"n1": b"a", "n2": b"a", "n4": b"b"}, THREE, "n4"),  # a learner can be wrong
-        ({"n1": b"a", "n4": b"a", "n5": b"a", "n2": b"b"}, THREE, ""),  # and counts for nothing
+        ({"n1": b"a", "n4": b"a", "n5": b"a", "n2": b"b"}, THREE, ""),  # learners do not count toward the majority
         ({"n1": b"a", "n2": b"b"}, frozenset({"n1", "n2"}), ""),
         ({"n1": b"a"}, frozenset({"n1"}), ""),
     ],
 )
-def test_right_is_what_a_majority_of_the_voters_has(digests: dict[str, bytes], voters: frozenset[str], wrong: str) -> None:
+def test_nodes_that_differ_from_a_majority_of_voters_are_judged_wrong(
+    digests: dict[str, bytes], voters: frozenset[str], wrong: str
+) -> None:
     assert reported(**digests).judge(7, voters) == frozenset(wrong.split())
 
 
-def test_only_the_newest_marks_are_kept_and_the_first_report_of_each_node() -> None:
+def test_only_recent_indexes_and_each_nodes_first_report_are_kept() -> None:
     reports = StateReports()
     for index in range(1, 3 * KEPT):
         reports.report("n1", index, b"a")
@@ -60,7 +62,7 @@ def leader() -> Lab:
     return lab
 
 
-def test_a_follower_reports_to_its_leader() -> None:
+def test_a_follower_sends_its_state_report_to_the_leader() -> None:
     lab = Lab(1, 1)
     lab.follow("n2", 1, commit=2)
     lab.node.report_state(2, b"whole")
@@ -68,7 +70,7 @@ def test_a_follower_reports_to_its_leader() -> None:
     assert [name for name, message in lab.sent if isinstance(message, StateReport)] == ["n2"]
 
 
-def test_the_leader_stops_who_is_outside_of_the_majority_whoever_reports_first() -> None:
+def test_the_leader_notifies_an_outvoted_follower_even_if_it_reported_first() -> None:
     lab = leader()
     lab.receive("n2", StateReport(lab.node.term, 2, b"wrong"))
     lab.receive("n3", StateReport(lab.node.term, 2, b"right"))
@@ -77,7 +79,7 @@ def test_the_leader_stops_who_is_outside_of_the_majority_whoever_reports_first()
     assert [(name, message) for name, message in lab.sent if isinstance(message, DivergenceNotice)] == [
         ("n2", DivergenceNotice(2, 2))
     ]
-    assert not lab.told.halts
+    assert not lab.events.halts
 
 
 def test_a_leader_whose_own_state_is_wrong_stops() -> None:
@@ -85,12 +87,12 @@ def test_a_leader_whose_own_state_is_wrong_stops() -> None:
     lab.node.report_state(2, b"wrong")
     lab.receive("n2", StateReport(lab.node.term, 2, b"right"))
     lab.receive("n3", StateReport(lab.node.term, 2, b"right"))
-    (error,) = lab.told.halts
+    (error,) = lab.events.halts
     assert isinstance(error, StateWrong)
     assert "entry 2" in str(error)
 
 
-def test_reports_of_strangers_of_other_terms_and_of_what_is_not_committed_count_for_nothing() -> None:
+def test_reports_from_non_members_old_terms_or_uncommitted_indexes_are_ignored() -> None:
     lab = leader()
     lab.node.report_state(2, b"right")
     lab.receive("n2", StateReport(lab.node.term - 1, 2, b"wrong"))
@@ -103,7 +105,7 @@ def test_reports_of_strangers_of_other_terms_and_of_what_is_not_committed_count_
 # -- the disk --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_closed_disk_says_why_and_what_to_do() -> None:
+def test_a_disk_marked_as_diverged_is_refused_with_the_reason_and_advice() -> None:
     disk = FaultyDisk()
     disk.make_directory("/node")
     diverged.require_unmarked(disk, "/node")

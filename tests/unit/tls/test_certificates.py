@@ -1,4 +1,4 @@
-"""Certificates and the TLS made of them: what is in the files, who accepts whom, and what is said when a file is no good."""
+"""Certificates and TLS contexts: the contents of the files, which peers are accepted, and the errors for invalid files."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ def clock() -> float:
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a CA and the certificates of two nodes and one client."""
     directory: Path = tmp_path_factory.mktemp("certs")
     make_all(directory, ["n1", "n2"], ["127.0.0.1", "node.example.org", "::1"], ["admin"])
     return directory
@@ -52,10 +53,10 @@ def load(path: Path) -> x509.Certificate:
     return x509.load_pem_x509_certificate(path.read_bytes())
 
 
-# -- what is made ------------------------------------------------------------------------------------------------------------
+# -- creating certificates ---------------------------------------------------------------------------------------------------
 
 
-def test_a_ca_may_sign_for_ten_years_and_only_leaves(tmp_path: Path) -> None:
+def test_a_ca_is_valid_for_ten_years_and_signs_only_leaf_certificates(tmp_path: Path) -> None:
     ca = load(make_ca(tmp_path / "new" / "pki", clock=clock))
     constraints = ca.extensions.get_extension_for_class(x509.BasicConstraints).value
     assert (constraints.ca, constraints.path_length) == (True, 0)
@@ -64,7 +65,7 @@ def test_a_ca_may_sign_for_ten_years_and_only_leaves(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "new" / "pki").stat().st_mode) == 0o700
 
 
-def test_a_node_is_server_and_client_and_a_client_is_not_a_server(made: Path) -> None:
+def test_node_certificates_allow_server_use_and_client_certificates_do_not(made: Path) -> None:
     uses = {
         name: set(load(made / f"{name}.crt").extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
         for name in ("n1", "admin")
@@ -75,7 +76,7 @@ def test_a_node_is_server_and_client_and_a_client_is_not_a_server(made: Path) ->
     assert (node.kind, node.name, node.hosts) == ("node", "n1", ("node.example.org", "127.0.0.1", "::1"))
     assert (client.kind, client.name, client.hosts) == ("client", "admin", ())
     assert ca.kind == "ca"
-    assert [one.name for one in describe_all(made)] == ["admin", ca.name, "n1", "n2"]
+    assert [certificate.name for certificate in describe_all(made)] == ["admin", ca.name, "n1", "n2"]
 
 
 def test_no_certificate_outlives_its_ca(tmp_path: Path) -> None:
@@ -86,7 +87,7 @@ def test_no_certificate_outlives_its_ca(tmp_path: Path) -> None:
         make_node(tmp_path, "n2", ["h"], clock=lambda: NOW + 11 * 86400)
 
 
-def test_keys_are_for_their_owner_alone_from_the_first_byte(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_files_are_private_from_the_moment_they_are_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real, modes = os.open, []
 
     def spy(path: str, flags: int, mode: int = 0o777) -> int:
@@ -102,30 +103,30 @@ def test_keys_are_for_their_owner_alone_from_the_first_byte(tmp_path: Path, monk
     finally:
         os.umask(old)
     assert modes == [0o600] * 4
-    found = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()}
-    assert found == {"ca.crt": 0o644, "ca.key": 0o600, "admin.crt": 0o644, "admin.key": 0o600}
+    final_modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()}
+    assert final_modes == {"ca.crt": 0o644, "ca.key": 0o600, "admin.crt": 0o644, "admin.key": 0o600}
 
 
-@pytest.mark.parametrize("there", ["n1.crt", "n1.key", "ca.crt", "ca.key"])
-def test_nothing_is_overwritten(there: str, tmp_path: Path) -> None:
-    if there.startswith("n1"):
+@pytest.mark.parametrize("existing", ["n1.crt", "n1.key", "ca.crt", "ca.key"])
+def test_existing_certificate_and_key_files_are_never_overwritten(existing: str, tmp_path: Path) -> None:
+    if existing.startswith("n1"):
         make_ca(tmp_path)
-    (tmp_path / there).symlink_to("nowhere")  # also not what a dangling link stands for
+    (tmp_path / existing).symlink_to("nowhere")  # even a dangling symlink counts as an existing file
     before = {path.name: path.lstat().st_ino for path in tmp_path.iterdir()}
     with pytest.raises(CertificateError, match="is not overwritten"):
-        make_ca(tmp_path) if there.startswith("ca") else make_node(tmp_path, "n1", ["h"])
+        make_ca(tmp_path) if existing.startswith("ca") else make_node(tmp_path, "n1", ["h"])
     with pytest.raises(CertificateError, match="is not overwritten"):
         make_all(tmp_path, ["n1"], ["h"])
     assert {path.name: path.lstat().st_ino for path in tmp_path.iterdir()} == before
 
 
-def test_a_disk_that_is_full_leaves_nothing_half_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_leaves_no_partial_certificate_or_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_ca(tmp_path)
     real, synced = os.fsync, []
 
     def full(fd: int) -> None:
         synced.append(fd)
-        if len(synced) == 3:  # key, its name, certificate
+        if len(synced) == 3:  # the key, the directory, then the certificate
             raise OSError(28, "No space left on device")
         real(fd)
 
@@ -136,7 +137,7 @@ def test_a_disk_that_is_full_leaves_nothing_half_made(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("name", ["", "ca", "N1", "n1\n", "../n1", "a" * 33, "n 1", "-n"])
-def test_names_are_those_that_a_node_can_have(name: str, tmp_path: Path) -> None:
+def test_an_invalid_certificate_name_is_refused(name: str, tmp_path: Path) -> None:
     make_ca(tmp_path)
     for make in (lambda: make_node(tmp_path, name, ["h"]), lambda: make_client(tmp_path, name)):
         with pytest.raises(CertificateError, match="not a name for a certificate"):
@@ -144,13 +145,13 @@ def test_names_are_those_that_a_node_can_have(name: str, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("host", ["", "h:7000", "http://h", "h h", "hö", "h" * 254, "a\0b"])
-def test_hosts_are_names_or_addresses(host: str, tmp_path: Path) -> None:
+def test_an_invalid_host_is_refused_before_any_file_is_created(host: str, tmp_path: Path) -> None:
     with pytest.raises(CertificateError, match="not a host name"):
         make_all(tmp_path / "new", ["n1"], ["127.0.0.1", host])
     assert not (tmp_path / "new").exists()
 
 
-def test_a_ca_that_cannot_sign_is_told(tmp_path: Path, made: Path) -> None:
+def test_a_missing_or_unusable_ca_raises_a_specific_error(tmp_path: Path, made: Path) -> None:
     with pytest.raises(CertificateError, match="there is no CA; make one with: keelfs cluster certs init"):
         make_node(tmp_path, "n1", ["h"])
     (tmp_path / "ca.key").touch()
@@ -170,7 +171,7 @@ def test_a_ca_that_cannot_sign_is_told(tmp_path: Path, made: Path) -> None:
         make_node(tmp_path, "n1", ["h"])
 
 
-def test_who_a_uri_speaks_for() -> None:
+def test_only_well_formed_keelfs_uris_name_a_principal() -> None:
     assert principals(["https://x", "keelfs:node:n1"]) == (Principal("node", "n1"),)
     assert principals(["keelfs:client:ops-1", "keelfs:node:n1"]) == (Principal("client", "ops-1"), Principal("node", "n1"))
     for wrong in ("keelfs:node:", "keelfs:node:N1", "keelfs:node:n1\n", "keelfs:admin:n1", "KEELFS:node:n1", "keelfs:node:a/b"):
@@ -183,17 +184,17 @@ def test_who_a_uri_speaks_for() -> None:
 # -- TLS ---------------------------------------------------------------------------------------------------------------------
 
 
-def shake(client: TlsSession, server: TlsSession) -> None:
+def handshake(client: TlsSession, server: TlsSession) -> None:
     client.start()
     for _ in range(4):
         server.receive(client.take())
         client.receive(server.take())
 
 
-def test_both_sides_know_each_other_and_nothing_is_resumed(made: Path) -> None:
+def test_a_tls_session_authenticates_both_sides_and_protects_the_data(made: Path) -> None:
     client = TlsSession(tls.client_context(TlsFiles.of(made, "n1")), server_side=False)
     server = TlsSession(tls.server_context(TlsFiles.of(made, "n2")), server_side=True)
-    shake(client, server)
+    handshake(client, server)
     assert client.established
     assert server.established
     assert (client.principal(), server.principal()) == (Principal("node", "n2"), Principal("node", "n1"))
@@ -208,29 +209,29 @@ def test_both_sides_know_each_other_and_nothing_is_resumed(made: Path) -> None:
     assert not server.ended
     damaged = bytearray(client.send(b"hello"))
     damaged[-1] ^= 1
-    with pytest.raises(TlsFailed, match="no TLS"):
+    with pytest.raises(TlsFailed, match="invalid TLS data"):
         server.receive(bytes(damaged))
 
 
-def test_a_client_proves_itself_to_a_node_but_cannot_serve(made: Path) -> None:
+def test_a_client_certificate_authenticates_a_client_but_not_a_server(made: Path) -> None:
     client = TlsSession(tls.client_context(TlsFiles.of(made, "admin")), server_side=False)
     server = TlsSession(tls.server_context(TlsFiles.of(made, "n2")), server_side=True)
-    shake(client, server)
+    handshake(client, server)
     assert server.principal() == Principal("client", "admin")
     client = TlsSession(tls.client_context(TlsFiles.of(made, "n1")), server_side=False)
     server = TlsSession(tls.server_context(TlsFiles.of(made, "admin")), server_side=True)
     with pytest.raises(TlsFailed, match="unsuitable certificate purpose"):
-        shake(client, server)
+        handshake(client, server)
 
 
-def test_contexts_are_strict(made: Path) -> None:
+def test_contexts_require_a_peer_certificate_and_tls_1_3(made: Path) -> None:
     for make in (tls.server_context, tls.client_context):
         context = make(TlsFiles.of(made, "n1"))
         assert context.verify_mode is ssl.CERT_REQUIRED
         assert context.minimum_version is ssl.TLSVersion.TLSv1_3
 
 
-def test_a_session_that_is_fed_rubbish_fails_with_a_reason(made: Path) -> None:
+def test_a_tls_session_fails_permanently_on_garbage_input(made: Path) -> None:
     context = tls.server_context(TlsFiles.of(made, "n1"))
     for rubbish in (b"GET / HTTP/1.0\r\n\r\n", b"\0" * 100, b"\x16\x03\x01\x00\x05" + b"\xff" * 50, b"SSH-2.0-x\r\n"):
         session = TlsSession(context, server_side=True)
@@ -240,18 +241,18 @@ def test_a_session_that_is_fed_rubbish_fails_with_a_reason(made: Path) -> None:
             session.receive(rubbish)
 
 
-def test_grpc_takes_the_files(made: Path) -> None:
-    """Server and client by the files alone; grpc checks the host name, so the address must be in the certificate."""
+def test_the_certificate_files_work_with_grpc(made: Path) -> None:
+    """gRPC checks the host name, so the server's address must be in its certificate."""
     pem, own = tls.pem_bytes(TlsFiles.of(made, "n1")), tls.pem_bytes(TlsFiles.of(made, "admin"))
     assert "PRIVATE" not in repr(pem)
     from concurrent.futures import ThreadPoolExecutor
 
-    seen: list[set[bytes]] = []
+    peer_names: list[set[bytes]] = []
 
     class Handler(grpc.GenericRpcHandler):
         def service(self, details: object) -> grpc.RpcMethodHandler:
             def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
-                seen.append({bytes(name) for name in context.auth_context()["x509_subject_alternative_name"]})
+                peer_names.append({bytes(name) for name in context.auth_context()["x509_subject_alternative_name"]})
                 return request
 
             return grpc.unary_unary_rpc_method_handler(answer)
@@ -263,12 +264,12 @@ def test_grpc_takes_the_files(made: Path) -> None:
     try:
         with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(own.ca, own.key, own.cert)) as channel:
             assert channel.unary_unary("/x/y")(b"hello", timeout=10) == b"hello"
-        assert principals(name.decode() for name in seen[0]) == (Principal("client", "admin"),)
+        assert principals(name.decode() for name in peer_names[0]) == (Principal("client", "admin"),)
     finally:
         server.stop(None).wait()
 
 
-# -- files that are no good ----------------------------------------------------------------------------------------------------
+# -- invalid files -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -279,7 +280,7 @@ def files(made: Path, tmp_path: Path) -> TlsFiles:
     return TlsFiles.of(tmp_path, "n1")
 
 
-def complaint(files: TlsFiles, when: float | None = None) -> str:
+def error_for(files: TlsFiles, when: float | None = None) -> str:
     with pytest.raises(CertificateError) as raised:
         tls.server_context(files, clock=time.time if when is None else lambda: when)
     text = str(raised.value)
@@ -288,49 +289,51 @@ def complaint(files: TlsFiles, when: float | None = None) -> str:
     return text
 
 
-@pytest.mark.parametrize("which", ["ca", "cert", "key"])
+@pytest.mark.parametrize("field", ["ca", "cert", "key"])
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "message"),
     [(None, "No such file"), (b"rubbish", "not a "), (b"\0" * (300 << 10), ""), (b"", "not a ")],
 )
-def test_a_file_that_is_no_good_is_named(which: str, content: bytes | None, says: str, files: TlsFiles) -> None:
-    path = Path(getattr(files, which))
+def test_the_error_for_an_invalid_tls_file_names_the_file(
+    field: str, content: bytes | None, message: str, files: TlsFiles
+) -> None:
+    path = Path(getattr(files, field))
     path.unlink()
     if content is not None:
         path.write_bytes(content)
         path.chmod(0o600)
-    text = complaint(files)
+    text = error_for(files)
     assert text.startswith(f"{path}: ")
-    assert says in text
+    assert message in text
 
 
-def test_files_that_do_not_belong_together(files: TlsFiles, made: Path, tmp_path: Path) -> None:
+def test_a_mismatched_key_or_ca_is_refused(files: TlsFiles, made: Path, tmp_path: Path) -> None:
     key = tmp_path / "n1.key"
     key.write_bytes((made / "n2.key").read_bytes())
-    assert complaint(files) == f"{key}: not the key of {files.cert}"
+    assert error_for(files) == f"{key}: not the key of {files.cert}"
     other = tmp_path / "other"
     make_ca(other)
     (tmp_path / "ca.crt").write_bytes((other / "ca.crt").read_bytes())
-    assert "belong to different clusters" in complaint(files)
+    assert "belong to different clusters" in error_for(files)
 
 
-def test_a_certificate_out_of_its_time(files: TlsFiles) -> None:
-    until = describe(Path(files.cert)).not_after.timestamp()
-    assert "n1.crt: the certificate expired on" in complaint(files, until + 1)
-    assert "ca.crt: not valid before" in complaint(files, 1_000_000_000)
-    tls.server_context(files, clock=lambda: until - 1)
-    tls.server_context(files, clock=lambda: time.time() - 3600)  # a clock that is an hour behind is no reason to stay down
+def test_a_certificate_outside_its_validity_period_is_refused(files: TlsFiles) -> None:
+    expires_s = describe(Path(files.cert)).not_after.timestamp()
+    assert "n1.crt: the certificate expired on" in error_for(files, expires_s + 1)
+    assert "ca.crt: not valid before" in error_for(files, 1_000_000_000)
+    tls.server_context(files, clock=lambda: expires_s - 1)
+    tls.server_context(files, clock=lambda: time.time() - 3600)  # a clock that is an hour behind is tolerated
 
 
 @pytest.mark.parametrize(
-    ("mode", "fine"), [(0o600, True), (0o400, True), (0o640, True), (0o644, False), (0o620, False), (0o602, False)]
+    ("mode", "is_accepted"), [(0o600, True), (0o400, True), (0o640, True), (0o644, False), (0o620, False), (0o602, False)]
 )
-def test_a_key_that_others_may_read_is_refused(mode: int, fine: bool, files: TlsFiles) -> None:
+def test_a_key_that_others_may_read_is_refused(mode: int, is_accepted: bool, files: TlsFiles) -> None:
     Path(files.key).chmod(mode)
-    if fine:
+    if is_accepted:
         tls.server_context(files)
     else:
-        assert "chmod 600" in complaint(files)
+        assert "chmod 600" in error_for(files)
 
 
 def test_an_encrypted_key_is_refused_without_asking_for_its_password(files: TlsFiles) -> None:
@@ -339,10 +342,10 @@ def test_an_encrypted_key_is_refused_without_asking_for_its_password(files: TlsF
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"secret")
     )
     Path(files.key).write_bytes(locked)
-    assert "the key is encrypted" in complaint(files)
+    assert "the key is encrypted" in error_for(files)
 
 
-def test_two_cas_in_one_file_carry_a_cluster_from_one_to_the_other(files: TlsFiles, tmp_path: Path) -> None:
+def test_nodes_of_different_cas_connect_if_the_ca_file_has_both(files: TlsFiles, tmp_path: Path) -> None:
     make_ca(tmp_path / "new")
     with Path(files.ca).open("ab") as file:
         file.write((tmp_path / "new" / "ca.crt").read_bytes())
@@ -352,17 +355,17 @@ def test_two_cas_in_one_file_carry_a_cluster_from_one_to_the_other(files: TlsFil
         TlsSession(tls.client_context(files), server_side=False),
         TlsSession(tls.server_context(new), server_side=True),
     )
-    shake(client, server)
+    handshake(client, server)
     assert server.principal() == Principal("node", "n1")
 
 
-def test_a_certificate_that_speaks_for_nobody_is_no_nodes(files: TlsFiles) -> None:
+def test_a_certificate_without_a_keelfs_principal_is_refused(files: TlsFiles) -> None:
     assert tls.own_principal(files) == Principal("node", "n1")
     with pytest.raises(CertificateError, match="names 0 KeelFS nodes or clients"):
         tls.own_principal(TlsFiles(files.ca, files.ca, files.key))
 
 
-def test_contexts_are_made_anew_only_when_a_file_has_changed(
+def test_contexts_are_rebuilt_only_when_the_files_change_and_are_valid(
     files: TlsFiles, made: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     contexts = tls.Contexts(files)
@@ -377,8 +380,8 @@ def test_contexts_are_made_anew_only_when_a_file_has_changed(
     assert threading.active_count() >= 1
 
 
-def test_a_ca_may_be_replaced_while_both_are_trusted(files: TlsFiles, made: Path, tmp_path: Path) -> None:
-    """The old CA may have run out already, and may stand first."""
+def test_an_expired_ca_is_tolerated_next_to_a_valid_one(files: TlsFiles, made: Path, tmp_path: Path) -> None:
+    """During a rotation, the old CA may already have expired, and may come first in the file."""
     long_ago = lambda: time.time() - 400 * 86400  # noqa: E731
     make_ca(tmp_path / "old", days=100, clock=long_ago)
     own = Path(files.ca).read_bytes()
@@ -389,7 +392,7 @@ def test_a_ca_may_be_replaced_while_both_are_trusted(files: TlsFiles, made: Path
         tls.server_context(files)
 
 
-def test_contexts_refuse_another_nodes_certificate_and_use_one_when_its_time_has_come(
+def test_contexts_do_not_reload_another_nodes_certificate(
     files: TlsFiles, made: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = [time.time()]
@@ -402,7 +405,7 @@ def test_contexts_refuse_another_nodes_certificate_and_use_one_when_its_time_has
     assert contexts.pem() is pem
 
 
-def test_renewed_certificates_are_for_the_same_and_are_used(tmp_path: Path) -> None:
+def test_a_renewed_certificate_keeps_its_identity_and_is_reloaded(tmp_path: Path) -> None:
     make_ca(tmp_path)
     make_node(tmp_path, "n1", ["10.0.0.1", "n1.example.org"], days=2)
     make_client(tmp_path, "ops", days=2)

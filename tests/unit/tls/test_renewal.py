@@ -1,4 +1,4 @@
-"""Certificates warn months ahead, and a running server renews those whose CA's key it has."""
+"""Certificate expiry is reported months ahead, and a running server renews certificates if it has their CA's key."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DAY_S = 86400
 
 
 def aged(directory: Path, days: int) -> Path:
-    """Certificates for 300 days that were made so long ago. Returns the node's."""
+    """Create certificates that are valid for 300 days and were issued `days` ago. Return the path of the node's."""
     make_all(directory, ["n1"], ["10.0.0.1"], ["admin", "guest"], days=300, clock=lambda: time.time() - days * DAY_S)
     return directory / "n1.crt"
 
@@ -30,7 +30,7 @@ def days_left(path: Path) -> int:
 
 
 @pytest.mark.asyncio
-async def test_a_running_server_renews_its_own_and_the_administrators_certificate_with_their_keys(tmp_path: Path) -> None:
+async def test_a_server_renews_its_own_and_the_admin_certificate_and_keeps_its_key(tmp_path: Path) -> None:
     node, now_s = aged(tmp_path, 210), [time.time() - 20 * DAY_S]
     key, contexts = (tmp_path / "n1.key").read_bytes(), Contexts(TlsFiles.of(tmp_path, "n1"))
     with renewing(node, every_s=0.01, clock=lambda: now_s[0]):
@@ -47,7 +47,7 @@ def test_a_server_that_was_off_for_years_renews_before_it_starts(tmp_path: Path)
         Contexts(TlsFiles.of(tmp_path, "n1"))
 
 
-def test_nothing_is_renewed_without_the_key_of_its_own_ca_or_beyond_its_end(tmp_path: Path) -> None:
+def test_renewal_needs_the_issuing_cas_key_and_stops_at_the_cas_expiry(tmp_path: Path) -> None:
     node = aged(tmp_path / "keyless", 290)
     node.with_name("ca.key").unlink()
     assert not extend_if_due(node)
@@ -71,7 +71,7 @@ def test_a_renewal_adds_hosts_to_a_node_and_refuses_them_for_a_client(tmp_path: 
 
 
 @pytest.mark.parametrize(("days", "warnings", "problems"), [(91, 0, 0), (89, 1, 0), (6, 0, 1)])
-def test_a_nodes_certificate_is_a_warning_for_months_and_then_a_problem(days: int, warnings: int, problems: int) -> None:
+def test_an_expiring_node_certificate_is_first_a_warning_and_then_urgent(days: int, warnings: int, problems: int) -> None:
     end_s = days * DAY_S
     node = admin_pb2.StatusReply(name="n1", certificate_expires_s=end_s, certificate_expiring=is_near(end_s, 0))
     assert (len(certificate_use.warnings([node])), len(certificate_use.urgent([node]))) == (warnings, problems)

@@ -1,4 +1,4 @@
-"""Which links out of its tree an export follows."""
+"""Which symlinks that point outside the exported tree an export follows."""
 
 from __future__ import annotations
 

@@ -35,26 +35,26 @@ pytestmark = pytest.mark.full
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", ".", "a/./b", "..", "../a", "a/..", "a\0b", "é" * 128])
-def test_a_key_that_is_no_path_is_refused(key: str) -> None:
+def test_a_key_that_is_not_a_valid_path_is_skipped(key: str) -> None:
     with pytest.raises(Skipped):
         names_of(key)
 
 
-def test_odd_names_are_kept() -> None:
+def test_unusual_names_round_trip_between_keys_and_paths() -> None:
     names = names_of(key := f".../ ./a\\..\\b/{'x' * 255}/é\n%2F")
     assert (len(names), key_of("p/", names)) == (5, f"p/{key}")
 
 
 @pytest.mark.parametrize("names", [[b"\xff"], [b"x" * 255] * 4])
-def test_a_path_that_is_no_key_is_refused(names: list[bytes]) -> None:
+def test_a_path_that_is_not_a_valid_key_is_skipped(names: list[bytes]) -> None:
     with pytest.raises(Skipped):
         key_of("p/", names)
 
 
 @given(st.sets(st.text("a./0", min_size=1, max_size=4), max_size=30))
-def test_each_key_that_is_also_a_prefix_is_found(keys: set[str]) -> None:
+def test_a_key_that_is_also_a_directory_prefix_is_reported_as_a_clash(keys: set[str]) -> None:
     clashes, listing = Clashes(), [*(Foreign(key, 1, 0, "", "") for key in sorted(keys)), None]
-    decided = sorted((one.key, clash) for found in listing for one, clash in clashes.add(found))
+    decided = sorted((foreign.key, clash) for listed in listing for foreign, clash in clashes.add(listed))
     assert decided == [(key, any(other.startswith(f"{key}/") for other in keys)) for key in sorted(keys)]
 
 
@@ -76,7 +76,7 @@ def test_invalid_sources_are_refused(settings: dict[str, Any]) -> None:
         sources.checked(settings)
 
 
-def test_sources_exclude_presigned_urls() -> None:
+def test_a_volume_cannot_have_both_sources_and_presigned_access() -> None:
     world = World()
 
     def refusal(**changes: object) -> str:
@@ -88,7 +88,7 @@ def test_sources_exclude_presigned_urls() -> None:
     assert "both sources and presigned" in refusal(sources=["s3://b"])
 
 
-def test_a_report_keeps_few_failures() -> None:
+def test_a_report_counts_all_failures_but_keeps_a_bounded_number() -> None:
     report = TransferReport()
     for number in range(1000):
         with report.attempt(str(number)):
@@ -121,17 +121,19 @@ def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
     assert started == [0, 1, 2]
 
 
-@pytest.mark.parametrize(("seconds", "why"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")])
-def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], why: str) -> None:
-    """`seconds`: the Last-Modified of each part, or 0 for none."""
+@pytest.mark.parametrize(
+    ("seconds", "error"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")]
+)
+def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], error: str) -> None:
+    """`seconds` has the Last-Modified time of each part, or 0 if the part has no such header."""
     size, tree, report = len(seconds), mock.create_autospec(TransferTree, instance=True), TransferReport()
     answers = [
         HttpResponse(
             200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None
         )
     ]
-    for at, second in enumerate(seconds):
-        headers = {"content-range": f"bytes {at}-{at}/{size}", "x-amz-meta-mtime": "1"}
+    for offset, second in enumerate(seconds):
+        headers = {"content-range": f"bytes {offset}-{offset}/{size}", "x-amz-meta-mtime": "1"}
         answers.append(
             HttpResponse(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
         )
@@ -141,19 +143,19 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
     with closing(Workers("transfer", 1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
         asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))
-    assert [why in one.why for one in report.failures] == ([True] if why else [])
-    assert tree.publish.called == (not why)
+    assert [error in failure.why for failure in report.failures] == ([True] if error else [])
+    assert tree.publish.called == (not error)
 
 
-def test_each_key_has_one_part_and_no_release_changes_it() -> None:
+def test_each_key_belongs_to_exactly_one_part_that_is_stable_across_releases() -> None:
     parts = [Part.parse(f"{index}/7") for index in range(7)]
     owners = [[part.index for part in parts if part.owns(b"shard-%05d.tar" % (7 * number))] for number in range(700)]
-    assert {len(one) for one in owners} == {1}
+    assert {len(key_owners) for key_owners in owners} == {1}
     assert min(owners.count([index]) for index in range(7)) > 70
     assert owners[:8] == [[5], [6], [2], [1], [1], [2], [5], [4]]
 
 
 @pytest.mark.parametrize("text", ["3/3", "0/0", "-1/3", "1", "", "/3", "$(JOB_COMPLETION_INDEX)/3"])
-def test_a_wrong_part_gets_advice(text: str) -> None:
+def test_the_error_for_an_invalid_part_explains_the_valid_range(text: str) -> None:
     with pytest.raises(ClientError, match="from 0 to N - 1"):
         Part.parse(text)

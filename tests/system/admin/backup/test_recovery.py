@@ -1,4 +1,6 @@
-"""Disasters with real servers, mounts and commands: the store alone brings a cluster back (invariants B1 to B5)."""
+"""Disaster recovery with real servers, mounts and commands: the object store suffices to restore a cluster (invariants B1 to
+B5).
+"""
 
 from __future__ import annotations
 
@@ -25,18 +27,18 @@ pytestmark = pytest.mark.needs("fuse")
 
 
 def patch() -> None:
-    """For a server: it uploads and retries sooner, and leaves damage for the test to find."""
+    """Patch a server to upload and retry sooner, and to postpone its audit so that the test finds any damage first."""
     audit.INTERVAL_S = 3600  # type: ignore[misc]
     archiver.INTERVAL_S = volume_backups.INTERVAL_S = 0.1  # type: ignore[misc]
 
 
-def quick(home: Path, **more: Any) -> Cluster:
-    cluster = Cluster(home, **more)
+def quick_cluster(home: Path, **options: Any) -> Cluster:
+    cluster = Cluster(home, **options)
     cluster.server.patch = "tests.system.admin.backup.test_recovery"
     return cluster
 
 
-def told(*words: object) -> Any:
+def keelfs_json(*words: object) -> Any:
     return json.loads(keelfs(*words, "--json").stdout)
 
 
@@ -46,20 +48,20 @@ def write(path: Path, data: bytes) -> None:
 
 
 def back_up(cluster: Cluster, volume: str = VOLUME) -> str:
-    [made] = told("backup", "run", cluster.url_of(volume))
-    return str(made["name"])
+    [backup] = keelfs_json("backup", "run", cluster.url_of(volume))
+    return str(backup["name"])
 
 
 def is_archived(cluster: Cluster) -> bool:
-    """Only looks, so that the leader uploads at its own pace."""
+    """Return whether all groups have uploaded their logs. This does not flush, so the leader uploads at its own pace."""
     with cluster.admin() as client:
-        return not any(one.status(brief=True).backup.lag_ms for one in client.each_group().values())
+        return not any(group.status(brief=True).backup.lag_ms for group in client.each_group().values())
 
 
 def restore(cluster: Cluster, *options: object) -> str:
-    said = keelfs("backup", "restore", cluster.store, "--data", cluster.data(), *options).stderr
+    stderr = keelfs("backup", "restore", cluster.store, "--data", cluster.data(), *options).stderr
     cluster.server.start()
-    return said
+    return stderr
 
 
 def collect(cluster: Cluster) -> None:
@@ -72,7 +74,7 @@ def copy_of(cluster: Cluster, backup: str, name: str) -> Path:
 
 
 @pytest.mark.full
-def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> None:
+def test_one_restore_command_recovers_everything_on_two_raft_groups(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 1, "--trash-days", 1)
         keelfs("format", cluster.url_of("models"), "--store", f"file://{home}/other", "--group", 2)
@@ -90,9 +92,12 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         (root / "removed").unlink()
         write(root / "models" / "weights", NEW)
         write(root / "data" / "labels", NEW)
-        questions = [("quota", "list", cluster.url), ("trash", "list", cluster.url), ("grant", "list", cluster.address)]
-        before = [keelfs(*one).stdout for one in questions]
-        assert [one["errors"] + one["warnings"] for one in told("backup", "verify", cluster.address)] == [[], []]
+        queries = [("quota", "list", cluster.url), ("trash", "list", cluster.url), ("grant", "list", cluster.address)]
+        before = [keelfs(*query).stdout for query in queries]
+        assert [report["errors"] + report["warnings"] for report in keelfs_json("backup", "verify", cluster.address)] == [
+            [],
+            [],
+        ]
         refused = keelfs("backup", "restore", cluster.store, "--data", home / "early", check=False)
         assert (refused.returncode, "still runs" in refused.stderr) == (1, True)
         write(root / "last", b"after everything")
@@ -106,13 +111,13 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         assert (root / "data" / ".snapshots" / "v1" / "labels").read_bytes() == OLD
         assert "paper" in keelfs("snapshot", "list", root / "data").stdout
         assert "7 daily" in keelfs("snapshot", "schedule", root / "data").stdout
-        assert [keelfs(*one).stdout for one in questions] == before
+        assert [keelfs(*query).stdout for query in queries] == before
         write(root / "models" / "more", OLD)
         with cluster.admin() as client:
             assert client.kept_for_backups(VOLUME) == 0  # nothing was lost, so snapshots keep all that backups need
 
-        said = keelfs("backup", "restore", cluster.url, cluster.url_of("old"), "--backup", earlier).stderr
-        assert "cannot change these volumes: models" in said
+        stderr = keelfs("backup", "restore", cluster.url, cluster.url_of("old"), "--backup", earlier).stderr
+        assert "cannot change these volumes: models" in stderr
         old = cluster.mount("old", url=cluster.url_of("old"))
         assert (old / "data" / "labels").read_bytes() == OLD
         (old / "models").rmdir()
@@ -123,8 +128,8 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
 
 @pytest.mark.full
 @pytest.mark.parametrize("damaged", [1, 2])
-def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: int) -> None:
-    """The error advised an --until that also dropped the intact changes of all other groups."""
+def test_a_damaged_backup_log_rolls_back_only_its_own_raft_group(home: Path, damaged: int) -> None:
+    """Regression: the error advised an --until that also dropped the intact changes of all other groups."""
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", damaged)
         keelfs("format", cluster.url_of("models"), "--store", f"file://{home}/other", "--group", 3 - damaged)
@@ -140,9 +145,9 @@ def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: i
             segment.unlink()
 
         command = "backup", "restore", cluster.store, "--data", cluster.data()
-        said = keelfs(*command, check=False).stderr
-        assert f"give only group {damaged} that --until" in said
-        until = said.partition("--until '")[2].partition("'")[0]
+        stderr = keelfs(*command, check=False).stderr
+        assert f"give only group {damaged} that --until" in stderr
+        until = stderr.partition("--until '")[2].partition("'")[0]
         for group in (1, 2):
             keelfs(*command, "--group", group, *(["--until", until] if group == damaged else []))
         cluster.server.start()
@@ -153,15 +158,15 @@ def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: i
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["until", "old copy"])
-def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> None:
-    with quick(home) as cluster:
+@pytest.mark.parametrize("rollback", ["until", "old copy"])
+def test_listed_backups_stay_restorable_after_the_cluster_is_rolled_back(home: Path, rollback: str) -> None:
+    with quick_cluster(home) as cluster:
         root = cluster.start_mounted()
         write(root / "yesterday", OLD)
         cluster.unmount("mnt")
         cluster.server.stop()
         clone_disk(cluster.data(), home / "copy")
-        then = datetime.now(UTC)
+        copied_at = datetime.now(UTC)
         cluster.server.start()
         write(cluster.mount("mnt") / "today", NEW)
         listed = back_up(cluster)
@@ -169,8 +174,8 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         wait_for(lambda: is_archived(cluster), "the log to reach the store")
 
         cluster.lose()
-        if how == "until":
-            restore(cluster, "--until", then.isoformat())
+        if rollback == "until":
+            restore(cluster, "--until", copied_at.isoformat())
         else:
             (home / "copy").rename(cluster.data())
             cluster.server.start()
@@ -180,12 +185,12 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         collect(cluster)
         with cluster.admin() as client:
             client.flush_backups()
-        names = [one["name"] for one in told("backup", "list", cluster.url) if one["name"] != "latest"]
+        names = [backup["name"] for backup in keelfs_json("backup", "list", cluster.url) if backup["name"] != "latest"]
         assert names[0] == listed
-        for at, name in enumerate(names):
-            copy = copy_of(cluster, name, f"copy{at}")
-            wanted = {"yesterday": OLD, "today": NEW} | ({"tonight": NEW + OLD} if at else {})
-            assert {one.name: one.read_bytes() for one in copy.iterdir()} == wanted
+        for index, name in enumerate(names):
+            copy = copy_of(cluster, name, f"copy{index}")
+            expected = {"yesterday": OLD, "today": NEW} | ({"tonight": NEW + OLD} if index else {})
+            assert {path.name: path.read_bytes() for path in copy.iterdir()} == expected
             cluster.unmount(copy.name)
             keelfs("volume", "destroy", cluster.url_of(copy.name), "--yes", "--force")
             keelfs("backup", "delete", cluster.url, name, "--yes")
@@ -193,12 +198,13 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         cluster.mount("mnt")
         wait_for(lambda: not cluster.objects(f"*_0_{len(OLD)}"), "the delete queue to go on")
         collect(cluster)
-        assert how == "old copy" or not cluster.objects("*_0_*")  # a copy does not know that it has skipped their numbers
+        # A server on an old copy does not know that it has skipped the slice numbers of these objects, so they remain.
+        assert rollback == "old copy" or not cluster.objects("*_0_*")
 
 
 @pytest.mark.full
-def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> None:
-    with quick(home) as cluster:
+def test_an_unavailable_backup_store_blocks_no_writes_and_loses_no_data(home: Path) -> None:
+    with quick_cluster(home) as cluster:
         root, store = cluster.start_mounted(), home / "backups"
         keelfs("backup", "setup", cluster.address, "--store", f"file://{store}")
         write(root / "f", OLD)
@@ -216,14 +222,14 @@ def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> Non
         wait_for(lambda: not keelfs("status", "--check", cluster.address, check=False).returncode, "the backups to go on")
         keelfs("backup", "verify", cluster.address)
 
-        ended = keelfs("backup", "restore", cluster.store, "--data", home / "new", check=False)
-        assert (ended.returncode, f"its backups go to file://{store}" in ended.stderr) == (1, True)
+        refused = keelfs("backup", "restore", cluster.store, "--data", home / "new", check=False)
+        assert (refused.returncode, f"its backups go to file://{store}" in refused.stderr) == (1, True)
 
 
 @pytest.mark.full
-def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: Path) -> None:
+def test_a_restore_from_a_shared_store_needs_the_cluster_and_its_key(home: Path) -> None:
     (home / "drill").mkdir()
-    with quick(home) as real, quick(home / "drill") as drill:
+    with quick_cluster(home) as real, quick_cluster(home / "drill") as drill:
         write(real.start_mounted() / "state", b"January")
         back_up(real)
         drill.server.start()
@@ -232,11 +238,13 @@ def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: P
         keelfs("backup", "setup", drill.address, "--store", real.store, "--recovery-key", home / "drill.key")
         write(real.mountpoint / "state", b"June")
         back_up(real)
-        own, other = (one.status()["backup"] for one in (real, drill))
+        own, other = (cluster.status()["backup"] for cluster in (real, drill))
         real.lose()
 
-        asked = keelfs("backup", "restore", real.store, "--data", real.data(), check=False)
-        assert (asked.returncode, own["archive"] in asked.stderr, other["archive"] in asked.stderr) == (2, True, True)
+        ambiguous = keelfs("backup", "restore", real.store, "--data", real.data(), check=False)
+        assert ambiguous.returncode == 2
+        assert own["archive"] in ambiguous.stderr
+        assert other["archive"] in ambiguous.stderr
         keyless = keelfs("backup", "list", real.store, "--cluster", other["archive"], check=False)
         assert f"need the recovery key {other['key_id']}" in keyless.stderr
         restore(real, "--cluster", own["archive"])
@@ -244,8 +252,8 @@ def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: P
 
 
 @pytest.mark.full
-def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals_it(home: Path) -> None:
-    with quick(home) as cluster:
+def test_a_gap_in_the_backup_log_is_reported_until_a_new_base_repairs_it(home: Path) -> None:
+    with quick_cluster(home) as cluster:
         root = cluster.start_mounted()
         for name in "ab":
             write(root / name, OLD)
@@ -264,9 +272,9 @@ def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals
 
 
 @pytest.mark.full
-def test_a_cluster_that_comes_back_after_its_restore_leaves_the_backups_alone(home: Path) -> None:
+def test_the_old_cluster_writes_no_backups_after_its_restored_copy_took_over(home: Path) -> None:
     (home / "new").mkdir()
-    with quick(home) as old, quick(home / "new", store=old.store) as new:
+    with quick_cluster(home) as old, quick_cluster(home / "new", store=old.store) as new:
         write(old.start_mounted() / "f", OLD)
         old.unmount("mnt")
         back_up(old)
@@ -281,32 +289,36 @@ def test_a_cluster_that_comes_back_after_its_restore_leaves_the_backups_alone(ho
         assert sorted((home / "objects").rglob("*")) == written
 
 
-def test_the_leader_rehearses_by_itself_and_nothing_shows_the_recovery_key(home: Path) -> None:
-    with quick(home, options=("--rehearsal-interval", "1s")) as cluster:
+def test_rehearsals_run_automatically_and_no_output_leaks_the_recovery_key(home: Path) -> None:
+    with quick_cluster(home, options=("--rehearsal-interval", "1s")) as cluster:
         cluster.server.env = {**cluster.server.env, "KEELFS_LOG_LEVEL": "debug"}
         cluster.server.start()
-        said = [keelfs("backup", "setup", cluster.address, "--store", cluster.store, "--recovery-key", home / "key")]
-        said.append(keelfs("format", cluster.url, "--store", cluster.store))
+        processes = [keelfs("backup", "setup", cluster.address, "--store", cluster.store, "--recovery-key", home / "key")]
+        processes.append(keelfs("format", cluster.url, "--store", cluster.store))
         with cluster.admin() as client:
-            found = wait_for(lambda: (one := client.status(brief=True).backup).rehearsed_s and one, "a rehearsal", every_s=0.1)
-            assert (found.rehearsal_error, found.rehearsal_warning) == ("", "")
+            backup_status = wait_for(
+                lambda: (current := client.status(brief=True).backup).rehearsed_s and current, "a rehearsal", every_s=0.1
+            )
+            assert (backup_status.rehearsal_error, backup_status.rehearsal_warning) == ("", "")
             key, status = client.backup_settings().secret, client.status().SerializeToString()
         wait_for(lambda: not (cluster.data() / "rehearsal").exists(), "its directory to go")
         assert (key.hex() in (home / "key").read_text(), (home / "key").stat().st_mode & 0o777) == (True, 0o600)
-        said += [
+        processes += [
             keelfs(*words.split(), cluster.address) for words in ("watch --history", "watch --history --json", "status --json")
         ]
-        assert "set_backups" in said[-2].stdout
-        said.append(keelfs("doctor", cluster.url, "--bundle", home / "bundle.tar.gz", check=False))
+        assert "set_backups" in processes[-2].stdout
+        processes.append(keelfs("doctor", cluster.url, "--bundle", home / "bundle.tar.gz", check=False))
         stored = [path.read_bytes() for path in (home / "objects").rglob("[!.]*") if path.is_file()]
-        texts = [cluster.log("n1"), *[one.stdout + one.stderr for one in said]]
-        shown = b"".join([status, gzip.decompress((home / "bundle.tar.gz").read_bytes()), *stored, *map(str.encode, texts)])
+        texts = [cluster.log("n1"), *[process.stdout + process.stderr for process in processes]]
+        all_output = b"".join(
+            [status, gzip.decompress((home / "bundle.tar.gz").read_bytes()), *stored, *map(str.encode, texts)]
+        )
         forms = (key, key.hex().encode(), base64.b64encode(key), repr(key)[2:-1].encode())
-        assert [form for form in forms if form in shown] == []
+        assert [form for form in forms if form in all_output] == []
 
 
 @pytest.mark.full
-def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Path) -> None:
+def test_a_three_node_cluster_is_restored_on_one_node_and_grown_again(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         write(cluster.start_mounted() / "before", OLD)
         cluster.kill(cluster.leader())
@@ -316,16 +328,16 @@ def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Pat
         assert len(list((home / "objects").glob("_backups/*/bases/1/*/*"))) == 1
         cluster.lose()
         for name, node in cluster.nodes.items():
-            place = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
-            begin = ("backup", "restore", cluster.store) if name == "n1" else ("cluster", "add", cluster.address)
-            cluster.keelfs(*begin, *place, "--certs", cluster.plan.certs)
+            node_options = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
+            command = ("backup", "restore", cluster.store) if name == "n1" else ("cluster", "add", cluster.address)
+            cluster.keelfs(*command, *node_options, "--certs", cluster.plan.certs)
             node.start()
             if name != "n1":
                 cluster.keelfs("cluster", "promote", name, cluster.address)
         cluster.same_state()
         cluster.kill("n1")
         root = cluster.mount("mnt")
-        assert {one.name: one.read_bytes() for one in root.iterdir()} == {"before": OLD, "after the failover": NEW}
+        assert {path.name: path.read_bytes() for path in root.iterdir()} == {"before": OLD, "after the failover": NEW}
         write(root / "later", OLD)
         keelfs("backup", "verify", cluster.address)
 

@@ -12,7 +12,7 @@ from keelfs.tls.certificates import make_ca, make_node
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 
 
-def test_a_restore_asks_the_old_cluster_with_the_nodes_certificate_or_says_why_it_cannot(home: Path) -> None:
+def test_a_restore_needs_the_nodes_certificate_to_probe_the_old_cluster(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()
         with cluster.admin() as client:
@@ -20,7 +20,7 @@ def test_a_restore_asks_the_old_cluster_with_the_nodes_certificate_or_says_why_i
     with closing(open_store(cluster.store)) as store:
         owner = ownership.read(store, VOLUME)
         assert owner is not None
-        ownership.write(store, VOLUME, replace(owner, admins="0.0.0.0:1"))  # no loopback address, and refused at once
+        ownership.write(store, VOLUME, replace(owner, admins="0.0.0.0:1"))  # not a loopback address, yet refused at once
     make_ca(certs := home / "certs")
     make_node(certs, "n1", ["127.0.0.1"])
 

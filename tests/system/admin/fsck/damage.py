@@ -1,4 +1,4 @@
-"""Damage to the store of a stopped server, of a volume with the files quiet/nameless and quiet/counted."""
+"""Damages the state of a stopped server. Its volume must contain the files quiet/nameless and quiet/counted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 
 def damage(data: Path) -> None:
-    """A file without a name, a wrong link count, wrong accounts: of all that the writers do not touch, and of what they do."""
+    """Remove a file's name, and corrupt a link count and the usage accounts.
+
+    Concurrent writers never touch the two files, but they do update the accounts.
+    """
     store = LmdbStore.open(data / "state", create=False)
     with contextlib.closing(store):
         ino = {key[9:]: codec.decode_dentry(value)[0] for key, value in store.scan(keys.DENTRY)}

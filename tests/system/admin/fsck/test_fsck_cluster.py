@@ -1,4 +1,4 @@
-"""A cluster is repaired as one: all nodes make the same repair, or none does."""
+"""fsck repairs a cluster as a whole: all nodes make the same repair, or none does."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ REPAIR = FsckOptions(repair=True, execute=True)
 
 
 def fsck(cluster: Cluster, node: str, options: FsckOptions) -> Findings:
-    """Of the state that this node has; in this process, which spares the start of another one."""
+    """Run fsck on the state of `node`. It runs in this process, to save the startup time of a command."""
     with cluster.admin(node) as client:
         return run(LiveCluster(client, cluster.connect), options, silent, print)
 
 
 @pytest.mark.full
-def test_three_nodes(home: Path) -> None:
+def test_fsck_repairs_three_nodes_only_if_their_states_are_equal(home: Path) -> None:
     with Cluster(home, 3, ("--verify-interval", "0s")) as cluster:
         cluster.start()
         quiet = cluster.mount("mnt") / "quiet"
@@ -52,5 +52,5 @@ def test_three_nodes(home: Path) -> None:
         assert {"I3", "I14", "I27"} <= repaired.counts.keys()
         cluster.same_state()
         assert fsck(cluster, "n3", FsckOptions()).exit_code == FsckExitCode.OK
-        (found,) = (cluster.mount("mnt") / "lost+found").iterdir()
-        assert found.read_bytes() == b"whole" * 30_000
+        (recovered,) = (cluster.mount("mnt") / "lost+found").iterdir()
+        assert recovered.read_bytes() == b"whole" * 30_000

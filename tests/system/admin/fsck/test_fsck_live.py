@@ -1,4 +1,4 @@
-"""`keelfs fsck` on volumes in use: it reports nothing where nothing is wrong, and repairs while others write."""
+"""`keelfs fsck` on volumes in use: it reports no false positives, and repairs while clients write."""
 
 from __future__ import annotations
 
@@ -21,15 +21,17 @@ ROUNDS = 2
 
 
 def fsck(*arguments: object) -> tuple[int, dict[str, Any]]:
-    done = keelfs("fsck", *arguments, "--json", check=False)
-    assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout)
+    process = keelfs("fsck", *arguments, "--json", check=False)
+    assert process.stdout, process.stderr
+    return process.returncode, json.loads(process.stdout)
 
 
 def test_fsck_of_a_mountpoint_sees_a_file_that_was_just_closed(cluster: Cluster) -> None:
-    (top := cluster.mountpoint / "unsynced").mkdir()
+    top = cluster.mountpoint / "unsynced"
+    top.mkdir()
     (top / "first").touch()
-    before = _check_cluster(str(top), "", None, None, options := FsckOptions(volume_of(str(top))))
+    options = FsckOptions(volume_of(str(top)))
+    before = _check_cluster(str(top), "", None, None, options)
     (top / "second").write_bytes(bytes(100_000))
     assert _check_cluster(str(top), "", None, None, options).inodes == before.inodes + 1
 
@@ -38,8 +40,8 @@ def test_a_healthy_volume_under_load_is_clean(cluster: Cluster) -> None:
     with Writers(cluster.mountpoint, 3) as writers:
         for _ in range(ROUNDS):
             before = writers.steps
-            code, found = fsck(cluster.mountpoint, "--deep")
-            assert (code, found["findings"], found["trouble"]) == (0, [], [])
+            code, report = fsck(cluster.mountpoint, "--deep")
+            assert (code, report["findings"], report["trouble"]) == (0, [], [])
             assert writers.steps > before, "nobody wrote meanwhile"
     assert not writers.errors
 
@@ -67,5 +69,5 @@ def test_a_volume_is_repaired_while_others_write(home: Path) -> None:
         assert not writers.errors
         assert writers.steps
         wait_for(lambda: (quiet / "counted").stat().st_nlink == 1, "the mount to learn of the repair")
-        (found,) = (cluster.mountpoint / "lost+found").iterdir()
-        assert found.read_bytes() == b"whole" * 30_000
+        (recovered,) = (cluster.mountpoint / "lost+found").iterdir()
+        assert recovered.read_bytes() == b"whole" * 30_000

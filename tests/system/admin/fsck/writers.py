@@ -1,4 +1,4 @@
-"""Writers that do a bit of everything on a mount until they are told to stop; an error of any call is kept."""
+"""Threads that run a mix of file operations on a mount until they are stopped, and record any error."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ from tests.system.fuseclient.kernel.live_mount import LiveMount
 
 @pytest.fixture
 def live(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., LiveMount]]:
-    """Makes served mounts; every one is unmounted at the end."""
+    """A factory for live mounts, which are all unmounted after the test."""
     require("fuse")
-    made: list[LiveMount] = []
+    mounts: list[LiveMount] = []
 
     def make(
         *,
@@ -27,15 +27,15 @@ def live(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..
         uvloop: bool = False,
         mount_options: MountOptions | None = None,
     ) -> LiveMount:
-        path = tmp_path / f"mnt{len(made)}"
+        path = tmp_path / f"mnt{len(mounts)}"
         path.mkdir()
         toy = ToyFilesystem(ttl_s=ttl_s)
-        made.append(LiveMount(path, toy, options or DriverOptions(), mount_options or MountOptions(), uvloop))
-        return made[-1]
+        mounts.append(LiveMount(path, toy, options or DriverOptions(), mount_options or MountOptions(), uvloop))
+        return mounts[-1]
 
     yield make
-    for each in made:
-        each.close()
+    for mount in mounts:
+        mount.close()
 
 
 @pytest.fixture

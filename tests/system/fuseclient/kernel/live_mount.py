@@ -1,8 +1,10 @@
 """A toy file system on a real mount, served by a thread of the test's own process.
 
-A test that blocks in the kernel cannot be ended by a timeout of Python's, so a watchdog aborts the FUSE connection: every
-system call on the mount then fails at once. One thing must not be done here: touch a memory map of a file on the mount. A page
-fault keeps the interpreter's lock, so the server could never answer it. Maps are for child processes.
+A Python timeout cannot interrupt a test that blocks in the kernel, so a watchdog aborts the FUSE connection. Every system call
+on the mount then fails at once.
+
+Only child processes may touch a memory map of a file on the mount. A page fault in this process would hold the GIL, so the
+server thread could never answer it.
 """
 
 from __future__ import annotations
@@ -84,20 +86,25 @@ class LiveMount:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(DEADLINE_S)
 
     def abort(self) -> None:
-        """End the connection from outside. The control file system may not be mounted, so it gets a place of its own; without a
-        child, which would close what is open on the mount, and wait for this process to answer while that waits for it."""
+        """Abort the FUSE connection through the control file system.
+
+        That file system may not be mounted, so it is mounted in a temporary directory. This uses no child process, which would
+        deadlock: the child would close inherited files on the mount and wait for this process to answer, while this process
+        waits for the child.
+        """
         assert self.mounted.device is not None
         libc = ctypes.CDLL(None, use_errno=True)
         with tempfile.TemporaryDirectory() as control:
-            place = os.fsencode(control)
-            assert libc.mount(b"none", place, b"fusectl", 0, None) == 0, os.strerror(ctypes.get_errno())
+            mountpoint = os.fsencode(control)
+            assert libc.mount(b"none", mountpoint, b"fusectl", 0, None) == 0, os.strerror(ctypes.get_errno())
             try:
                 (Path(control) / self.mounted.device.split(":")[1] / "abort").write_text("1")
             finally:
-                assert libc.umount2(place, 0) == 0, os.strerror(ctypes.get_errno())
+                assert libc.umount2(mountpoint, 0) == 0, os.strerror(ctypes.get_errno())
 
     def close(self) -> None:
-        self.loop.call_soon_threadsafe(self.toy.unhang) if self._thread.is_alive() else None
+        if self._thread.is_alive():
+            self.loop.call_soon_threadsafe(self.toy.unhang)
         self.mounted.unmount()
         self._thread.join(2)
         if self._thread.is_alive():  # a failed test left a file open

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.needs("fuse")
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
-def test_the_basics(live: Callable[..., LiveMount], uvloop: bool) -> None:
+def test_basic_file_operations_work_through_the_kernel_driver(live: Callable[..., LiveMount], uvloop: bool) -> None:
     mnt = live(uvloop=uvloop)
     base = mnt.path
     (base / "d").mkdir(mode=0o750)
@@ -68,42 +68,44 @@ def test_the_basics(live: Callable[..., LiveMount], uvloop: bool) -> None:
         (base / "fifo").mkdir()
 
 
-def test_large_data_comes_back_whole(mnt: LiveMount) -> None:
+def test_a_large_file_is_written_in_1_mib_requests_and_read_back_intact(mnt: LiveMount) -> None:
     data = os.urandom(1 << 16) * 80  # 5 MiB
     file = mnt.path / "big"
     file.write_bytes(data)
     assert mnt.stats()["write"] <= 6  # 1 MiB each
-    drop = os.open(file, os.O_RDONLY)
-    os.posix_fadvise(drop, 0, 0, os.POSIX_FADV_DONTNEED)
-    os.close(drop)
+    fd = os.open(file, os.O_RDONLY)
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    os.close(fd)
     assert hashlib.sha1(file.read_bytes()).digest() == hashlib.sha1(data).digest()
 
 
-def test_a_thread_reads_a_series_of_long_writes_and_then_gives_way(mnt: LiveMount, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thread_reads_consecutive_long_writes_and_then_yields_to_the_loop(
+    mnt: LiveMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.intake._WAIT_MS", 60_000)
     data, write, buffers = os.urandom(3 << 20), mnt.toy.write, []
 
-    def noting(ino: int, fh: int, offset: int, part: memoryview, kill_priv: bool) -> int:
+    def recording_write(ino: int, fh: int, offset: int, part: memoryview, kill_priv: bool) -> int:
         buffers.append(type(part.obj))
         return write(ino, fh, offset, part, kill_priv)
 
-    monkeypatch.setattr(mnt.toy, "write", noting)
+    monkeypatch.setattr(mnt.toy, "write", recording_write)
     with open(mnt.path / "big", "wb", buffering=0) as file:
         file.writelines((data, b"a", b"b"))
     assert (buffers[0], buffers[1], buffers[-1]) == (bytearray, bytes, bytearray)
     assert mnt.toy.node((mnt.path / "big").stat().st_ino).data == data + b"ab"
 
 
-def test_direct_io_goes_past_the_page_cache(mnt: LiveMount) -> None:
+def test_direct_io_bypasses_the_page_cache(mnt: LiveMount) -> None:
     buffer = mmap.mmap(-1, 1 << 20)
     buffer.write(os.urandom(1 << 20))
     fd = os.open(mnt.path / "direct", os.O_CREAT | os.O_RDWR | os.O_DIRECT)
     assert os.write(fd, buffer) == 1 << 20
     reads = mnt.stats().get("read", 0)
-    back = mmap.mmap(-1, 1 << 20)
+    read_buffer = mmap.mmap(-1, 1 << 20)
     for _ in range(2):
-        assert os.preadv(fd, [back], 0) == 1 << 20
-    assert back[:] == buffer[:]
+        assert os.preadv(fd, [read_buffer], 0) == 1 << 20
+    assert read_buffer[:] == buffer[:]
     assert mnt.stats()["read"] == reads + 2
     os.close(fd)
 
@@ -121,14 +123,14 @@ def test_shared_memory_maps_are_written_back(mnt: LiveMount) -> None:
     file = mnt.path / "map"
     file.write_bytes(bytes(8192))
     subprocess.run([sys.executable, "-c", MAP_AND_WRITE, str(file)], check=True)
-    drop = os.open(file, os.O_RDONLY | os.O_DIRECT)
-    back = mmap.mmap(-1, 8192)
-    assert os.preadv(drop, [back], 0) == 8192
-    os.close(drop)
-    assert back[4095:4099] == b"KEEL"
+    fd = os.open(file, os.O_RDONLY | os.O_DIRECT)
+    read_buffer = mmap.mmap(-1, 8192)
+    assert os.preadv(fd, [read_buffer], 0) == 8192
+    os.close(fd)
+    assert read_buffer[4095:4099] == b"KEEL"
 
 
-def test_extended_attributes(mnt: LiveMount) -> None:
+def test_extended_attributes_can_be_set_read_listed_and_removed(mnt: LiveMount) -> None:
     file = mnt.path / "x"
     file.touch()
     os.setxattr(file, "user.a", b"value", os.XATTR_CREATE)
@@ -148,7 +150,7 @@ def test_extended_attributes(mnt: LiveMount) -> None:
     assert ctypes.get_errno() == errno.ERANGE
 
 
-def test_the_rest_of_the_calls_arrive(mnt: LiveMount) -> None:
+def test_less_common_system_calls_reach_the_file_system(mnt: LiveMount) -> None:
     file = mnt.path / "f"
     file.write_bytes(b"12345")
     libc = ctypes.CDLL(None, use_errno=True)
@@ -187,24 +189,24 @@ def test_the_rest_of_the_calls_arrive(mnt: LiveMount) -> None:
     assert (volume.f_bsize, volume.f_blocks, volume.f_bfree, volume.f_files, volume.f_namemax) == (4096, 1000, 400, 50, 255)
 
 
-def test_locks_are_asked_for_and_not_kept_by_this_kernel(mnt: LiveMount) -> None:
+def test_the_kernel_forwards_lock_requests_to_the_file_system(mnt: LiveMount) -> None:
     file = mnt.path / "lock"
     file.touch()
     with file.open("r+") as a, file.open("r+") as b:
         fcntl.flock(a, fcntl.LOCK_EX)
         with pytest.raises(BlockingIOError):
             fcntl.flock(b, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        fcntl.lockf(b, fcntl.LOCK_EX)  # of the other kind
-    asked = [(kind, type_, wait) for name, kind, type_, _, _, wait, _ in (c for c in mnt.toy.calls if c[0] == "setlk")]
-    assert asked[:3] == [(1, fcntl.F_WRLCK, True), (1, fcntl.F_WRLCK, False), (0, fcntl.F_WRLCK, True)]
+        fcntl.lockf(b, fcntl.LOCK_EX)  # record locks do not conflict with flock
+    lock_requests = [(kind, type_, wait) for name, kind, type_, _, _, wait, _ in (c for c in mnt.toy.calls if c[0] == "setlk")]
+    assert lock_requests[:3] == [(1, fcntl.F_WRLCK, True), (1, fcntl.F_WRLCK, False), (0, fcntl.F_WRLCK, True)]
 
 
-def test_the_umask_is_ours_to_apply(mnt: LiveMount) -> None:
-    before = os.umask(0o027)
+def test_the_kernel_leaves_the_umask_to_the_file_system(mnt: LiveMount) -> None:
+    old_umask = os.umask(0o027)
     try:
         os.close(os.open(mnt.path / "masked", os.O_CREAT | os.O_WRONLY, 0o666))
     finally:
-        os.umask(before)
+        os.umask(old_umask)
     assert ("create", b"masked", oct(0o100666), oct(0o027)) in mnt.toy.calls
 
 
@@ -221,7 +223,7 @@ def as_nobody(script: str) -> None:
     subprocess.run(["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-c", script], check=True)
 
 
-def test_set_id_bits_fall_with_the_change_itself(mnt: LiveMount, tmp_path: Path) -> None:
+def test_writes_and_truncations_by_a_plain_user_clear_set_id_bits(mnt: LiveMount, tmp_path: Path) -> None:
     for parent in (tmp_path, *tmp_path.parents):
         if parent.stat().st_mode & 0o5 != 0o5:
             parent.chmod(parent.stat().st_mode | 0o5)
@@ -245,7 +247,7 @@ def test_set_id_bits_fall_with_the_change_itself(mnt: LiveMount, tmp_path: Path)
 
 @pytest.mark.full
 @pytest.mark.parametrize("adaptive", [False, True])
-def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., LiveMount], adaptive: bool) -> None:
+def test_a_large_listing_is_complete_and_includes_attributes(live: Callable[..., LiveMount], adaptive: bool) -> None:
     mnt = live(ttl_s=60, options=DriverOptions(adaptive_readdirplus=adaptive))
     names = {f"file-{k:05}{'x' * (k % 40)}" for k in range(5000)}
     for name in names:
@@ -254,9 +256,9 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
     wait_for(lambda: mnt.stats()["nodes"] == 0, "the kernel's forgetting")
     before = mnt.stats()
     with os.scandir(mnt.path) as entries:
-        found = {entry.name: entry.stat(follow_symlinks=False).st_ino for entry in entries}
-    assert set(found) == names
-    assert len(set(found.values())) == 5000
+        inode_numbers = {entry.name: entry.stat(follow_symlinks=False).st_ino for entry in entries}
+    assert set(inode_numbers) == names
+    assert len(set(inode_numbers.values())) == 5000
     after = mnt.stats()
     assert after["readdirplus"] > before.get("readdirplus", 0)
     looked_up = after["lookup"] - before["lookup"]
@@ -264,7 +266,7 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
 
 
 @pytest.mark.full
-def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
+def test_the_node_count_drops_to_zero_when_the_kernel_forgets_all_inodes(live: Callable[..., LiveMount]) -> None:
     mnt = live(ttl_s=60)
     for k in range(300):
         (mnt.path / f"d{k}").mkdir()
@@ -286,7 +288,7 @@ def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
     assert mnt.stats()["nodes"] == 0
 
 
-def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., LiveMount]) -> None:
+def test_remote_changes_become_visible_once_the_kernel_is_notified(live: Callable[..., LiveMount]) -> None:
     mnt = live(ttl_s=3600)
     file = mnt.path / "file"
     file.write_bytes(b"old")
@@ -308,7 +310,7 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
     wait_for(lambda: mnt.stats()["notifications_sent"] > sent, "the notification")
     assert file.read_bytes() == b"newer"
 
-    # a name that goes, and one that comes
+    # Now one name disappears, and another appears.
     assert os.listdir(mnt.path) == ["file"]
     assert not (mnt.path / "other").exists()
     root = mnt.toy.nodes[mnt.toy.root]
@@ -319,14 +321,14 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
     mnt.on_loop(swap)
     assert file.exists()
     assert (mnt.path / "other").exists(), "the kernel should not cache that a name is missing"
-    seen = mnt.stats()["notifications_sent"]
+    sent_before = mnt.stats()["notifications_sent"]
 
-    def tell() -> None:
+    def invalidate() -> None:
         kernel.invalidate_entry(mnt.toy.root, b"file")
         kernel.invalidate_entry(mnt.toy.root, b"other")
 
-    mnt.on_loop(tell)
-    wait_for(lambda: mnt.stats()["notifications_sent"] >= seen + 2, "the notifications")
+    mnt.on_loop(invalidate)
+    wait_for(lambda: mnt.stats()["notifications_sent"] >= sent_before + 2, "the notifications")
     assert os.listdir(mnt.path) == ["other"]
     assert not file.exists()
     assert (mnt.path / "other").read_bytes() == b"newer"
@@ -376,17 +378,18 @@ def start_hanging_read(mnt: LiveMount) -> subprocess.Popen[bytes]:
     file = mnt.path / "stuck"
     file.write_bytes(b"content")
     os.setxattr(file, "user.mode", b"hang")
-    mnt.toy.direct_io = True  # a buffered read waits for its page, where the kernel lets a killed process go by itself
+    # A buffered read waits for its page, and the kernel ends that wait for a killed process by itself.
+    mnt.toy.direct_io = True
     reader = subprocess.Popen([sys.executable, "-c", HANGING_READ, str(file)], stdout=subprocess.PIPE)
     wait_for(lambda: mnt.toy.hanging == 1, "the read")
     return reader
 
 
-def test_a_killed_reader_is_let_go_and_the_mount_serves_on(mnt: LiveMount) -> None:
+def test_a_killed_reader_is_released_and_the_mount_keeps_serving(mnt: LiveMount) -> None:
     reader = start_hanging_read(mnt)
     wait_for(lambda: mnt.stats().get("interrupt", 0) >= 1, "an interrupt for the alarm")
     assert mnt.stats()["in_flight"] == 1
-    reader.kill()  # after the kernel has told of the only signal that it tells of
+    reader.kill()  # the kernel sends only one INTERRUPT per request, and has already sent it for the alarm
     reader.wait(10)
     assert reader.returncode == -signal.SIGKILL
     assert mnt.stats()["interrupted"] == 1
@@ -397,18 +400,18 @@ def test_a_killed_reader_is_let_go_and_the_mount_serves_on(mnt: LiveMount) -> No
     assert (mnt.path / "stuck").stat().st_size == 7
 
 
-def test_a_handled_signal_does_not_end_a_read(mnt: LiveMount) -> None:
+def test_a_handled_signal_does_not_abort_a_read(mnt: LiveMount) -> None:
     reader = start_hanging_read(mnt)
     wait_for(lambda: mnt.stats().get("interrupt", 0) >= 1, "an interrupt for the alarm")
     mnt.on_loop(mnt.toy.unhang)
-    said, _ = reader.communicate(timeout=60)
+    output, _ = reader.communicate(timeout=60)
     assert reader.returncode == 0
-    assert said.startswith(b"open alarm")
-    assert said.endswith(b"content")
+    assert output.startswith(b"open alarm")
+    assert output.endswith(b"content")
     assert mnt.stats()["interrupted"] == 0
 
 
-def test_a_task_answers_while_others_are_served(mnt: LiveMount) -> None:
+def test_concurrent_slow_lookups_are_all_answered(mnt: LiveMount) -> None:
     with ThreadPoolExecutor(8) as pool:
         slow = [pool.submit((mnt.path / f"slow{k}").exists) for k in range(8)]
         assert not any(future.result(10) for future in slow)
@@ -416,7 +419,7 @@ def test_a_task_answers_while_others_are_served(mnt: LiveMount) -> None:
     assert (mnt.path / "slow1").exists()
 
 
-def test_an_unexpected_failure_is_eio_and_only_that(mnt: LiveMount, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unexpected_exception_fails_only_its_own_request_with_eio(mnt: LiveMount, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(OSError, match="Input/output error"):
         (mnt.path / "boom").stat()
     assert "RuntimeError: boom" in caplog.text
@@ -428,17 +431,17 @@ def test_an_unexpected_failure_is_eio_and_only_that(mnt: LiveMount, caplog: pyte
         with pytest.raises(OSError, match="Input/output error"):
             os.getxattr(file, "user.x")
     mnt.toy.read = lambda *_: [bytes(1 << 21)]  # type: ignore[method-assign] # more than was asked
-    drop = os.open(file, os.O_RDONLY | os.O_DIRECT)
+    fd = os.open(file, os.O_RDONLY | os.O_DIRECT)
     with pytest.raises(OSError, match="Input/output error"):
-        os.preadv(drop, [mmap.mmap(-1, 4096)], 0)
-    os.close(drop)
+        os.preadv(fd, [mmap.mmap(-1, 4096)], 0)
+    os.close(fd)
     assert mnt.stats()["failures"] >= 6
     assert node.size == 1
     assert file.exists()
 
 
 @pytest.mark.full
-def test_many_threads(mnt: LiveMount) -> None:
+def test_eight_threads_can_write_and_rename_concurrently(mnt: LiveMount) -> None:
     def work(k: int) -> int:
         base = mnt.path / f"t{k}"
         base.mkdir()
@@ -451,23 +454,23 @@ def test_many_threads(mnt: LiveMount) -> None:
         assert list(pool.map(work, range(8))) == [sum(range(40))] * 8
 
 
-def test_a_file_handle_outlives_the_kernels_memory(mnt: LiveMount) -> None:
-    """name_to_handle_at and open_by_handle_at, as an NFS server uses them: LOOKUP of "." and ".."."""
+def test_a_file_handle_works_after_the_kernel_has_forgotten_the_inode(mnt: LiveMount) -> None:
+    """An NFS server uses name_to_handle_at and open_by_handle_at in this way. They cause LOOKUPs of "." and ".."."""
     (mnt.path / "d").mkdir()
     (mnt.path / "d" / "f").write_bytes(b"by handle")
     libc = ctypes.CDLL(None, use_errno=True)
     handle = ctypes.create_string_buffer(struct_file_handle(128))
     mount_id = ctypes.c_int()
-    named = libc.name_to_handle_at(-100, os.fsencode(mnt.path / "d" / "f"), handle, ctypes.byref(mount_id), 0)
-    assert named == 0, os.strerror(ctypes.get_errno())
+    status = libc.name_to_handle_at(-100, os.fsencode(mnt.path / "d" / "f"), handle, ctypes.byref(mount_id), 0)
+    assert status == 0, os.strerror(ctypes.get_errno())
     forget_inodes(mnt.path)
     wait_for(lambda: mnt.stats()["nodes"] == 0, "the kernel's forgetting")
-    at = os.open(mnt.path, os.O_RDONLY)
-    fd = libc.open_by_handle_at(at, handle, os.O_RDONLY)
+    root_fd = os.open(mnt.path, os.O_RDONLY)
+    fd = libc.open_by_handle_at(root_fd, handle, os.O_RDONLY)
     assert fd >= 0, os.strerror(ctypes.get_errno())
     assert os.read(fd, 100) == b"by handle"
     os.close(fd)
-    os.close(at)
+    os.close(root_fd)
 
 
 def struct_file_handle(size: int) -> bytes:
@@ -477,9 +480,8 @@ def struct_file_handle(size: int) -> bytes:
 def test_stop_unmounts_and_answers_pending_requests(mnt: LiveMount) -> None:
     (mnt.path / "f").write_bytes(b"x")
     assert mnt.driver is not None
-    asyncio.run_coroutine_threadsafe(
-        mnt.driver.stop(), mnt.loop
-    )  # serve returns, and the loop ends, before its result is there
+    # Do not wait for the result: `serve` returns, and the loop ends, before it is available.
+    asyncio.run_coroutine_threadsafe(mnt.driver.stop(), mnt.loop)
     wait_for(lambda: not mnt.is_served, "the driver's end")
     assert not os.path.ismount(mnt.path)
     assert os.listdir(mnt.path) == []
@@ -493,13 +495,13 @@ def test_an_aborted_connection_ends_the_driver(mnt: LiveMount) -> None:
         os.listdir(mnt.path)
 
 
-def test_the_negotiated_options(mnt: LiveMount) -> None:
+def test_init_negotiates_the_expected_flags_and_read_ahead(mnt: LiveMount) -> None:
     assert mnt.driver is not None
-    agreed = mnt.driver.agreed
-    assert agreed is not None
-    assert agreed.minor >= 31
+    negotiated = mnt.driver.agreed
+    assert negotiated is not None
+    assert negotiated.minor >= 31
     for flag in (InitFlag.DONT_MASK, InitFlag.ATOMIC_O_TRUNC, InitFlag.HANDLE_KILLPRIV_V2, InitFlag.EXPLICIT_INVAL_DATA):
-        assert agreed.has(flag)
-    assert not agreed.has(InitFlag.WRITEBACK_CACHE)
+        assert negotiated.has(flag)
+    assert not negotiated.has(InitFlag.WRITEBACK_CACHE)
     read_ahead = Path(f"/sys/class/bdi/{mnt.mounted.device}/read_ahead_kb").read_text()
     assert int(read_ahead) == read_ahead_kib() >= 1024

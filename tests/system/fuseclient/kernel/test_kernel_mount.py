@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[4]
 
 
 def make_helper(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
-    """Mount as an ordinary user, with a script in the place of fusermount3."""
+    """Replace fusermount3, through which ordinary users mount, with a shell script."""
     program = directory / "bin" / "fusermount3"
     program.parent.mkdir()
     program.write_text(f"#!/bin/sh\n{script}\n")
@@ -28,12 +28,12 @@ def make_helper(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -
     monkeypatch.setenv("PATH", str(program.parent))
 
 
-def test_a_missing_mountpoint(tmp_path: Path) -> None:
+def test_a_missing_mountpoint_is_refused_with_a_mkdir_hint(tmp_path: Path) -> None:
     with pytest.raises(MountError, match=r"does not exist; create the directory first: mkdir -p .*/none"):
         check_mountpoint(tmp_path / "none", MountOptions())
 
 
-def test_a_mountpoint_that_is_no_directory(tmp_path: Path) -> None:
+def test_a_mountpoint_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(MountError, match="is not a directory"):
         check_mountpoint(tmp_path / "file", MountOptions())
@@ -41,26 +41,28 @@ def test_a_mountpoint_that_is_no_directory(tmp_path: Path) -> None:
         check_mountpoint(tmp_path / "file" / "below", MountOptions())
 
 
-def test_a_directory_that_is_not_empty(tmp_path: Path) -> None:
+def test_a_non_empty_mountpoint_needs_the_nonempty_option(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     with pytest.raises(MountError, match=r"not empty \(it holds 'precious'.*nonempty"):
         check_mountpoint(tmp_path, MountOptions())
     assert check_mountpoint(tmp_path, MountOptions(nonempty=True)) == str(tmp_path)
 
 
-def test_a_mountpoint_that_is_a_mount_already() -> None:
+def test_a_mountpoint_that_is_already_mounted_is_refused() -> None:
     with pytest.raises(MountError, match=r"/proc is already a mount \(proc\)"):
         check_mountpoint("/proc", MountOptions())
 
 
-def test_a_symlink_leads_to_the_directory(tmp_path: Path) -> None:
+def test_a_symlinked_mountpoint_resolves_to_its_directory(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     assert check_mountpoint(tmp_path / "link", MountOptions()) == str(tmp_path / "real")
 
 
 @pytest.mark.parametrize("root", [True, False])
-def test_no_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, root: bool) -> None:
+def test_a_missing_fuse_device_is_reported_with_a_modprobe_hint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, root: bool
+) -> None:
     monkeypatch.setattr(m, "DEVICE", str(tmp_path / "fuse"))
     monkeypatch.setattr(os, "geteuid", lambda: 0 if root else 1000)
     make_helper(tmp_path, monkeypatch, "exit 0")
@@ -69,14 +71,14 @@ def test_no_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, root: bool) 
         mount(tmp_path / "mnt")
 
 
-def test_no_helper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_fusermount3_is_reported_with_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(MountError, match="install the package fuse3"):
         mount(tmp_path)
 
 
-def test_a_helper_that_passes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mounting_fails_if_fusermount3_passes_no_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     make_helper(tmp_path, monkeypatch, "exit 0")
     monkeypatch.setattr(m, "DEVICE", "/dev/null")
@@ -111,26 +113,26 @@ def test_commas_in_the_source_do_not_become_options(tmp_path: Path, monkeypatch:
     assert "fsname=keel://a\\,b/v\\\\," in str(refused.value)
 
 
-def test_paths_with_blanks_are_found_in_mountinfo(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_with_spaces_are_found_in_mountinfo(monkeypatch: pytest.MonkeyPatch) -> None:
     line = "36 35 0:52 / /a\\040b\\134c rw,nosuid - fuse.keelfs keel://host/vol rw\n"
     monkeypatch.setattr(Path, "read_bytes", lambda _: line.encode())
     expected = ("0:52", "/a b\\c", "fuse.keelfs", ("rw", "rw", "nosuid"), "keel://host/vol", "/", False, "36", "35")
     assert mounted_at("/a b\\c") == expected
 
 
-def test_unmounting_a_path_that_is_no_mount(tmp_path: Path) -> None:
+def test_unmounting_a_path_that_is_not_mounted_fails(tmp_path: Path) -> None:
     with pytest.raises(MountError, match="is not a mount"):
         unmount(tmp_path)
 
 
 @pytest.mark.needs("fuse")
-def test_mount_and_unmount_leave_nothing(tmp_path: Path) -> None:
+def test_mount_applies_its_options_and_unmount_is_idempotent(tmp_path: Path) -> None:
     path = tmp_path / "with blank"
     path.mkdir()
     mounted = mount(path, MountOptions(fsname="keel://x/y", read_only=True))
-    at = mounted_at(str(path))
-    assert at is not None
-    assert (at.fstype, at.device) == ("fuse.keelfs", mounted.device)
+    mount_entry = mounted_at(str(path))
+    assert mount_entry is not None
+    assert (mount_entry.fstype, mount_entry.device) == ("fuse.keelfs", mounted.device)
     options = subprocess.run(["findmnt", "-no", "SOURCE,OPTIONS", path], capture_output=True, text=True, check=True).stdout
     assert options.startswith("keel://x/y")
     for word in ("ro", "nosuid", "nodev", "allow_other", "default_permissions", "max_read=4194304"):
@@ -145,7 +147,7 @@ def test_mount_and_unmount_leave_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("fuse")
-def test_the_mount_of_a_dead_process_is_named_and_can_be_removed(tmp_path: Path) -> None:
+def test_the_mount_of_a_dead_process_is_reported_and_can_be_removed(tmp_path: Path) -> None:
     mounted = mount(tmp_path)
     mounted.close()
     try:
@@ -190,7 +192,8 @@ asyncio.run(main())
 """
 
 
-#: Everywhere but in some containers /dev/fuse is open to all. The test has a mount namespace of its own in which it is.
+#: /dev/fuse is normally accessible to all users, but not in some containers. So the test makes it accessible in a private mount
+#: namespace.
 OPEN_DEVICE = """
 set -e
 mknod $0/fuse c 10 229
@@ -201,7 +204,7 @@ exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@"
 
 
 @pytest.mark.needs("fuse")
-def test_anybody_may_mount_through_the_helper(tmp_path: Path) -> None:
+def test_a_plain_user_can_mount_through_fusermount3(tmp_path: Path) -> None:
     for parent in (tmp_path, *tmp_path.parents):
         if parent.stat().st_mode & 0o5 != 0o5:
             parent.chmod(parent.stat().st_mode | 0o5)
@@ -209,23 +212,23 @@ def test_anybody_may_mount_through_the_helper(tmp_path: Path) -> None:
     path.mkdir()
     os.chown(path, 65534, 65534)
     server = [sys.executable, "-B", "-c", AS_NOBODY, str(path), str(ROOT)]
-    done = subprocess.run(
+    process = subprocess.run(
         ["unshare", "-m", "sh", "-c", OPEN_DEVICE, str(tmp_path), *server],
         capture_output=True,
         text=True,
         timeout=30,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    refused, used, end = done.stdout.splitlines()
-    assert "user_allow_other" in refused
-    assert "mount without allow_other" in refused
-    assert used.startswith("('mine', 65534, ")
-    assert end == "unmounted"
+    assert process.returncode == 0, process.stderr
+    refusal, file_report, final_state = process.stdout.splitlines()
+    assert "user_allow_other" in refusal
+    assert "mount without allow_other" in refusal
+    assert file_report.startswith("('mine', 65534, ")
+    assert final_state == "unmounted"
 
 
 @pytest.mark.parametrize(("limit", "kib"), [(None, 1024), ("32\n", 1024), ("512\n", 2048), ("65535\n", 4096)])
-def test_read_ahead_is_as_long_as_the_longest_request(tmp_path: Path, limit: str | None, kib: int) -> None:
+def test_read_ahead_follows_the_kernels_maximum_request_size(tmp_path: Path, limit: str | None, kib: int) -> None:
     if limit is not None:
         (tmp_path / "limit").write_text(limit)
     assert m.read_ahead_kib(tmp_path / "limit") == kib

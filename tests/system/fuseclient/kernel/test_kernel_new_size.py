@@ -48,7 +48,7 @@ def delayed(file: Path, delay: Callable[[], object]) -> Iterator[None]:
 
 
 def change(mnt: LiveMount, ino: int, contents: bytes) -> None:
-    """As another mount's change arrives."""
+    """Simulate a change by another mount: replace the contents, and invalidate the inode."""
     node = mnt.toy.nodes[ino]
 
     def arrive() -> None:
@@ -64,14 +64,14 @@ def change(mnt: LiveMount, ino: int, contents: bytes) -> None:
 
 @contextmanager
 def appended(mnt: LiveMount, file: Path) -> Iterator[Callable[[], None]]:
-    """Another mount has appended. Yields the function that lets the kernel drop the file's pages."""
-    go = threading.Event()
-    with delayed(file, lambda: go.wait(DEADLINE_S)):
+    """Simulate an append by another mount, but hold back the invalidation of the pages. Yield a function that releases it."""
+    release = threading.Event()
+    with delayed(file, lambda: release.wait(DEADLINE_S)):
         change(mnt, file.stat().st_ino, NEW)
         try:
-            yield go.set
+            yield release.set
         finally:
-            go.set()
+            release.set()
 
 
 @pytest.fixture
@@ -83,11 +83,11 @@ def file(mnt: LiveMount) -> Path:
 
 
 def list_with_sizes(file: Path) -> int:
-    with os.scandir(file.parent) as found:
-        return max(entry.stat().st_size for entry in found)
+    with os.scandir(file.parent) as entries:
+        return max(entry.stat().st_size for entry in entries)
 
 
-ASKS: dict[str, Callable[[Path], object]] = {
+CALLS_THAT_RETURN_SIZE: dict[str, Callable[[Path], object]] = {
     "getattr": lambda file: file.stat().st_size,
     "lookup": lambda file: (file.parent / "other").stat().st_size,  # a name that the kernel does not know yet
     "readdirplus": list_with_sizes,
@@ -97,25 +97,25 @@ ASKS: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("ask", ASKS)
-def test_an_answer_with_the_size_waits_for_the_pages(mnt: LiveMount, file: Path, ask: str) -> None:
+@pytest.mark.parametrize("ask", CALLS_THAT_RETURN_SIZE)
+def test_a_reply_with_a_new_size_waits_until_the_old_pages_are_dropped(mnt: LiveMount, file: Path, ask: str) -> None:
     answers: list[object] = []
     with open(file, "rb", buffering=0) as reader:
         assert reader.read(100) == OLD
         entries = mnt.toy.nodes[mnt.toy.root].entries
         entries[b"other"] = entries[b"file"]
         with appended(mnt, file) as drop_pages:
-            asking = threading.Thread(target=lambda: answers.append(ASKS[ask](file)))
-            asking.start()
+            caller = threading.Thread(target=lambda: answers.append(CALLS_THAT_RETURN_SIZE[ask](file)))
+            caller.start()
             wait_for(lambda: mnt.stats()["in_flight"] == 1, "the call to wait")
             assert not answers
             drop_pages()
-            asking.join(DEADLINE_S)
+            caller.join(DEADLINE_S)
             assert answers in ([len(NEW)], [None])
             assert reader.read(100) == b"new\n"
 
 
-def test_a_delayed_file_does_not_delay_others(mnt: LiveMount, file: Path) -> None:
+def test_a_delayed_invalidation_of_one_file_does_not_delay_other_files(mnt: LiveMount, file: Path) -> None:
     other = file.with_name("second")
     other.write_bytes(OLD)
     with appended(mnt, file), open(other, "rb", buffering=0) as reader:
@@ -139,15 +139,15 @@ def test_a_program_that_sees_a_new_size_reads_the_new_contents(mnt: LiveMount, f
 @contextmanager
 def stalled(mnt: LiveMount, operation: str, call: Callable[[], object]) -> Iterator[Future[object]]:
     """Run `call` in a thread. Its first request for `operation` is executed at once, but answered after the block."""
-    original, go = getattr(mnt.toy, operation), threading.Event()
+    original, release = getattr(mnt.toy, operation), threading.Event()
 
     async def late(*arguments: object) -> object:
-        found = original(*arguments)
-        found = await found if inspect.isawaitable(found) else found
-        found = [bytes(piece) for piece in found] if operation == "read" else found
+        reply = original(*arguments)
+        reply = await reply if inspect.isawaitable(reply) else reply
+        reply = [bytes(piece) for piece in reply] if operation == "read" else reply
         setattr(mnt.toy, operation, original)
-        await asyncio.to_thread(go.wait, DEADLINE_S)
-        return found
+        await asyncio.to_thread(release.wait, DEADLINE_S)
+        return reply
 
     setattr(mnt.toy, operation, late)
     with ThreadPoolExecutor(1) as thread:
@@ -156,11 +156,11 @@ def stalled(mnt: LiveMount, operation: str, call: Callable[[], object]) -> Itera
             wait_for(lambda: getattr(mnt.toy, operation) is original, "the request")
             yield result
         finally:
-            go.set()
+            release.set()
 
 
 def acknowledge(mnt: LiveMount, ino: int) -> None:
-    """Wait as the acknowledgement of a change does."""
+    """Wait until the mount could acknowledge a change of the inode."""
     waiting = mnt.on_loop(lambda: asyncio.ensure_future(mnt.toy.kernel.cleared([ino]) or asyncio.sleep(0)))
     wait_for(waiting.done, "the acknowledgement", DEADLINE_S / 2)
 
@@ -181,13 +181,13 @@ def test_a_stalled_read_keeps_no_old_page_alive_and_returns_the_new_contents(mnt
 
 def test_a_read_that_began_before_an_acknowledged_change_is_repeated(mnt: LiveMount, file: Path) -> None:
     """Otherwise its old bytes would be in the page cache until the blocked notification continues."""
-    ino, go = file.stat().st_ino, threading.Event()
+    ino, release = file.stat().st_ino, threading.Event()
     change(mnt, ino, OLD)
-    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: go.wait(DEADLINE_S)):
+    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: release.wait(DEADLINE_S)):
         with stalled(mnt, "read", lambda: reader.read(1)) as first:
             change(mnt, ino, b"new\n")
             acknowledge(mnt, ino)
-        go.set()
+        release.set()
         assert first.result() == b"n"
 
 
@@ -204,7 +204,7 @@ def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgemen
 
 
 def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: LiveMount, file: Path) -> None:
-    """It does not know the inode yet, so it cannot be notified."""
+    """The kernel does not know the inode yet, so it cannot be sent an invalidation."""
     other = file.with_name("other")
     with stalled(mnt, "create", lambda: os.open(other, os.O_CREAT | os.O_RDONLY)) as opened:
         change(mnt, max(mnt.toy.nodes), NEW)
@@ -214,7 +214,7 @@ def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: Li
 
 @pytest.mark.parametrize("contents", [NEW, NEW + b"more\n"], ids=["attributes", "contents"])
 def test_a_second_change_does_not_make_the_kernel_ignore_the_new_size(mnt: LiveMount, file: Path, contents: bytes) -> None:
-    """The read stopped at the old end, although the first change had returned before it began."""
+    """Regression: the read stopped at the old end, although the first change had returned before it began."""
     ino = file.stat().st_ino
     with open(file, "rb", buffering=0) as reader:
         assert reader.read(100) == OLD
@@ -256,7 +256,10 @@ def overtake_request(mnt: LiveMount, call: Callable[[], bool], invalidate: Calla
 
 
 def overtake_answer(mnt: LiveMount, call: Callable[[], bool], invalidate: Callable[[], None]) -> bool:
-    """Invalidate when the driver has answered, but the caller has not run: it shares the driver's CPU, and cannot preempt."""
+    """Invalidate after the driver has replied, but before the caller runs.
+
+    The caller shares the driver's CPU and cannot preempt it, which ensures this order.
+    """
     cpu = {min(os.sched_getaffinity(0))}
 
     def answer(fd: int, reply: bytes) -> None:
@@ -303,27 +306,27 @@ def test_an_invalidation_without_a_change_does_not_hide_an_earlier_change(
 
 
 @pytest.mark.parametrize("other", ["lookup", "close"])
-def test_another_call_does_not_make_the_kernel_ignore_the_new_size(live: Callable[..., LiveMount], other: str) -> None:
+def test_a_concurrent_lookup_or_close_does_not_hide_the_new_size(live: Callable[..., LiveMount], other: str) -> None:
     """The lookup's answer is older than the second change, and arrives first."""
     mnt = live(ttl_s=0)
     file = mnt.path / "file"
     file.write_bytes(b"")
     ino, second = file.stat().st_ino, os.open(file, os.O_RDONLY)
-    with open(file, "rb", buffering=0) as reader, ExitStack() as looking:
+    with open(file, "rb", buffering=0) as reader, ExitStack() as stalled_lookup:
         change(mnt, ino, OLD)
         acknowledge(mnt, ino)
         if other == "lookup":
-            looking.enter_context(stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))))
+            stalled_lookup.enter_context(stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))))
         with stalled(mnt, "getattr", lambda: reader.read(100)) as read:
             os.close(second)
             change(mnt, ino, NEW)
             acknowledge(mnt, ino)
-            looking.close()
+            stalled_lookup.close()
         assert read.result() == NEW
 
 
 def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveMount, file: Path) -> None:
-    """If it took the old size from that answer, it would ignore the new size in the answer to a later read."""
+    """If the kernel took the old size from that reply, it would ignore the new size in the reply to a later read."""
     ino = file.stat().st_ino
     with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:
         change(mnt, ino, NEW)
@@ -331,10 +334,10 @@ def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveM
         getattr_now, calls = mnt.toy.getattr, []
 
         async def overtaken(*arguments: int) -> object:
-            calls.append(found := getattr_now(*arguments))
+            calls.append(attr := getattr_now(*arguments))
             await asyncio.sleep(0)
             mnt.toy.kernel.invalidate_inode(ino, data=False)
-            return found
+            return attr
 
         mnt.toy.getattr = overtaken
         os.fstat(reader.fileno())
@@ -343,7 +346,7 @@ def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveM
 
 
 def pread(fd: int, size: int, offset: int) -> bytes | int:
-    """The bytes, or the errno. Unlike os.pread, the C function does not hide EINTR."""
+    """Call pread(2), and return the bytes or the errno. Unlike os.pread, the C function does not hide EINTR."""
     buffer = ctypes.create_string_buffer(size)
     count = ctypes.CDLL(None, use_errno=True).pread(fd, buffer, ctypes.c_size_t(size), ctypes.c_long(offset))
     return buffer.raw[:count] if count >= 0 else ctypes.get_errno()
@@ -354,7 +357,7 @@ def pread(fd: int, size: int, offset: int) -> bytes | int:
 def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end(
     mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtaker: str, old_size: int, size: int
 ) -> None:
-    """The kernel ignores the end in a short read if an invalidation has overtaken it, also in the repetition of that read."""
+    """The kernel ignores the end of file that a short read reports if an invalidation overtakes the read, even on its retry."""
     monkeypatch.setattr(file_ends, "DEFER_S", DEADLINE_S / 4)
     ino, read = file.stat().st_ino, mnt.toy.read
 
@@ -369,13 +372,13 @@ def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end
         change(mnt, ino, b"y" * size)
         acknowledge(mnt, ino)
         mnt.toy.read = overtaken
-        found = pread(reader.fileno(), old_size, 0)
-        assert found == b"y" * size, found if isinstance(found, int) else f"{len(found)} bytes, {found.count(0)} zeros"
+        result = pread(reader.fileno(), old_size, 0)
+        assert result == b"y" * size, result if isinstance(result, int) else f"{len(result)} bytes, {result.count(0)} zeros"
     acknowledge(mnt, ino)
 
 
-def test_a_read_through_a_handle_that_the_mount_made_direct_is_not_refused(mnt: LiveMount, file: Path) -> None:
-    """The kernel repeats only reads of pages, so the program got the EINTR."""
+def test_a_read_through_a_direct_io_handle_never_fails_with_eintr(mnt: LiveMount, file: Path) -> None:
+    """Regression: the kernel retries only reads into the page cache, so the program got the EINTR."""
     ino, read = file.stat().st_ino, mnt.toy.read
 
     def overtaken(*arguments: int) -> object:

@@ -1,7 +1,7 @@
-"""A program that loses its set-id bits while it is being started gets no powers (fuseclient/kernel/programs.py).
+"""A program that loses its set-id bits while it is being started gets no privileges (fuseclient/kernel/programs.py).
 
-The kernel has opened it and waits for its first bytes. Then somebody changes it: on another mount, or here with a descriptor
-that is closed again before the kernel looks.
+The kernel has opened the program and is waiting for its first bytes when the file changes. The change can come from another
+mount, or from a local descriptor that is closed again before the kernel checks for writers.
 """
 
 from __future__ import annotations
@@ -19,19 +19,21 @@ from tests.system.fuseclient.kernel.live_mount import LiveMount
 
 pytestmark = pytest.mark.needs("fuse")
 
-SOMEBODY = 4102
+PLAIN_USER = 4102
 
 
 def start(folder: int) -> subprocess.Popen[str]:
-    """Run the program as somebody who may not walk to the mount. By way of a shell: this process serves the mount, and would
-    wait for its own child's exec."""
+    """Start the program as a plain user. It uses the descriptor `folder`, because it may not traverse the path to the mount.
+
+    A shell makes the exec. Otherwise this process, which serves the mount, would block until its own child's exec returned.
+    """
     command = f"exec /proc/self/fd/{folder}/program /proc/self/status"
     return subprocess.Popen(
         ["sh", "-c", command],
         stdout=subprocess.PIPE,
         text=True,
-        user=SOMEBODY,
-        group=SOMEBODY,
+        user=PLAIN_USER,
+        group=PLAIN_USER,
         extra_groups=[],
         pass_fds=[folder],
     )
@@ -42,7 +44,7 @@ def effective_uid(status: str) -> int:
 
 
 @pytest.mark.parametrize("changed", [False, True], ids=["unchanged", "changed"])
-def test_a_program_that_changes_while_it_starts_gets_no_powers(live: Callable[..., LiveMount], changed: bool) -> None:
+def test_a_program_that_changes_while_it_starts_gets_no_privileges(live: Callable[..., LiveMount], changed: bool) -> None:
     mnt = live(options=DriverOptions(suid=True), mount_options=MountOptions(nosuid=False))
     program = mnt.path / "program"
     with open("/usr/bin/cat", "rb") as cat:
@@ -66,4 +68,4 @@ def test_a_program_that_changes_while_it_starts_gets_no_powers(live: Callable[..
         status, _ = child.communicate(timeout=60)
     finally:
         os.close(folder)
-    assert effective_uid(status) == (SOMEBODY if changed else 0)
+    assert effective_uid(status) == (PLAIN_USER if changed else 0)

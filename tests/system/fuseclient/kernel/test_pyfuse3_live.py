@@ -59,9 +59,9 @@ class Served:
         self.first = self.out.readline().strip()
 
     def end(self) -> dict[str, int]:
-        """The counters that the server prints at its end."""
-        said, _ = self.process.communicate(timeout=60)
-        return dict(json.loads(said)) if said else {}
+        """Wait for the server to exit, and return the counters that it printed."""
+        output, _ = self.process.communicate(timeout=60)
+        return dict(json.loads(output)) if output else {}
 
 
 @pytest.fixture
@@ -69,19 +69,19 @@ def served(tmp_path: Path) -> Iterator[Served]:
     pytest.importorskip("pyfuse3")
     path = tmp_path / "mnt"
     path.mkdir()
-    made = Served(path, "asyncio")
+    server = Served(path, "asyncio")
     try:
-        assert made.first == "ready"
-        yield made
+        assert server.first == "ready"
+        yield server
     finally:
-        if made.process.poll() is None:
-            made.process.kill()
+        if server.process.poll() is None:
+            server.process.kill()
             subprocess.run(["umount", "-l", path], check=False, capture_output=True)
-            made.process.communicate()
+            server.process.communicate()
 
 
 @pytest.mark.needs("fuse")
-def test_the_basics_through_libfuse(served: Served) -> None:
+def test_basic_file_operations_work_through_pyfuse3(served: Served) -> None:
     base = served.path
     (base / "d").mkdir(mode=0o750)
     file = base / "d" / "file"
@@ -99,8 +99,8 @@ def test_the_basics_through_libfuse(served: Served) -> None:
     os.truncate(base / "moved", 5)
     os.chmod(base / "moved", 0o640)
     os.utime(base / "moved", ns=(1, 12_345_678_901))
-    found = (base / "moved").stat()
-    assert (found.st_size, stat.S_IMODE(found.st_mode), found.st_mtime_ns) == (5, 0o640, 12_345_678_901)
+    status = (base / "moved").stat()
+    assert (status.st_size, stat.S_IMODE(status.st_mode), status.st_mtime_ns) == (5, 0o640, 12_345_678_901)
     os.setxattr(base / "moved", "user.a", b"v")
     assert os.listxattr(base / "moved") == ["user.a"]
     assert os.getxattr(base / "moved", "user.a") == b"v"
@@ -122,7 +122,7 @@ def test_the_basics_through_libfuse(served: Served) -> None:
 
 
 @pytest.mark.needs("fuse")
-def test_a_notification_through_libfuse(served: Served) -> None:
+def test_the_pyfuse3_driver_delivers_entry_invalidations(served: Served) -> None:
     (served.path / "hidden").write_bytes(b"x")
     assert not (served.path / "appeared").exists()
     served.process.send_signal(signal.SIGUSR1)
@@ -132,7 +132,7 @@ def test_a_notification_through_libfuse(served: Served) -> None:
 @pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_an_unmount_from_outside_ends_it(tmp_path: Path, loop: str) -> None:
+def test_an_external_unmount_stops_the_pyfuse3_driver(tmp_path: Path, loop: str) -> None:
     pytest.importorskip("pyfuse3")
     served = Served(tmp_path, loop)
     assert served.first == "ready"
@@ -160,5 +160,5 @@ def test_without_pyfuse3_the_error_says_what_to_install() -> None:
         "try: import keelfs.fuseclient.pyfuse3_driver\n"
         "except ClientError as error: print(error)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
-    assert "install '.[pyfuse3]'" in done.stdout
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
+    assert "install '.[pyfuse3]'" in process.stdout

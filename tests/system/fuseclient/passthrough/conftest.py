@@ -21,22 +21,25 @@ _numbers = itertools.count()
 
 @dataclass(frozen=True)
 class Model:
-    """A file by its paths on both mounts, and its first contents. `held` is closed after the test."""
+    """A file's paths on the passthrough mount (`here`) and on the plain mount (`there`), and its initial contents.
+
+    `cleanup` is closed after the test.
+    """
 
     mount: Held
     here: Path
     there: Path
     data: bytes
-    held: contextlib.ExitStack
+    cleanup: contextlib.ExitStack
 
     def open(self, flags: int) -> int:
         fd = os.open(self.here, flags)
-        self.held.callback(os.close, fd)
+        self.cleanup.callback(os.close, fd)
         return fd
 
     def backed(self) -> int:
         fd = open_backed(self.mount.path, self.here)
-        self.held.callback(os.close, fd)
+        self.cleanup.callback(os.close, fd)
         return fd
 
 
@@ -59,5 +62,5 @@ def fast(cluster: Cluster) -> Iterator[Held]:
 def model(cluster: Cluster, fast: Held) -> Iterator[Model]:
     name, data = f"model-{next(_numbers)}", os.urandom(SIZE)
     (cluster.mountpoint / name).write_bytes(data)
-    with contextlib.ExitStack() as held:
-        yield Model(fast, fast.path / name, cluster.mountpoint / name, data, held)
+    with contextlib.ExitStack() as cleanup:
+        yield Model(fast, fast.path / name, cluster.mountpoint / name, data, cleanup)

@@ -36,7 +36,7 @@ _libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
 
 @contextlib.contextmanager
 def only_mapped(fd: int, protection: int) -> Iterator[memoryview]:
-    """Map a file and close its descriptor. Python's mmap would keep one."""
+    """Map a file and close its descriptor. This calls libc, because Python's mmap would keep a duplicate open."""
     address = _libc.mmap(None, SIZE, protection, mmap.MAP_SHARED, fd, 0)
     os.close(fd)
     try:
@@ -45,7 +45,7 @@ def only_mapped(fd: int, protection: int) -> Iterator[memoryview]:
         _libc.munmap(address, SIZE)
 
 
-def through(flags: int, call: Callable[[int], object]) -> Callable[[Path], None]:
+def with_descriptor(flags: int, call: Callable[[int], object]) -> Callable[[Path], None]:
     def change(path: Path) -> None:
         fd = os.open(path, flags)
         try:
@@ -58,20 +58,20 @@ def through(flags: int, call: Callable[[int], object]) -> Callable[[Path], None]
 
 NEW = random.Random(1).randbytes(2 * MIB)
 CHANGES: dict[str, Callable[[Path], object]] = {
-    "overwrite": through(os.O_WRONLY, lambda fd: os.pwrite(fd, NEW, 3 * MIB + 7)),
-    "inline": through(os.O_RDWR, lambda fd: os.pwrite(fd, b"small", 9)),
-    "append": through(os.O_WRONLY | os.O_APPEND, lambda fd: os.write(fd, NEW[:70_000])),
-    "punch": through(os.O_WRONLY, lambda fd: fallocate(fd, PUNCH_HOLE | KEEP_SIZE, 1000, MIB)),
-    "copy": through(os.O_RDWR, lambda fd: os.copy_file_range(fd, fd, MIB, 4 * MIB, 50)),
+    "overwrite": with_descriptor(os.O_WRONLY, lambda fd: os.pwrite(fd, NEW, 3 * MIB + 7)),
+    "inline": with_descriptor(os.O_RDWR, lambda fd: os.pwrite(fd, b"small", 9)),
+    "append": with_descriptor(os.O_WRONLY | os.O_APPEND, lambda fd: os.write(fd, NEW[:70_000])),
+    "punch": with_descriptor(os.O_WRONLY, lambda fd: fallocate(fd, PUNCH_HOLE | KEEP_SIZE, 1000, MIB)),
+    "copy": with_descriptor(os.O_RDWR, lambda fd: os.copy_file_range(fd, fd, MIB, 4 * MIB, 50)),
     "shorten": lambda path: os.truncate(path, 2 * MIB + 1),
     "lengthen": lambda path: os.truncate(path, 3 * MIB),
-    "sparse": through(os.O_WRONLY, lambda fd: os.pwrite(fd, b"far", 9 * MIB)),
-    "synchronous": through(os.O_WRONLY | os.O_SYNC, lambda fd: os.pwrite(fd, NEW[:9000], 77)),
+    "sparse": with_descriptor(os.O_WRONLY, lambda fd: os.pwrite(fd, b"far", 9 * MIB)),
+    "synchronous": with_descriptor(os.O_WRONLY | os.O_SYNC, lambda fd: os.pwrite(fd, NEW[:9000], 77)),
     "rewrite": lambda path: path.write_bytes(NEW),
 }
 
 
-def test_a_file_that_was_read_is_read_again_without_the_mount(model: Model):
+def test_reads_of_a_file_with_a_copy_bypass_the_mount(model: Model):
     fd = model.backed()
     before = read_bytes(model.mount.path)
     assert contents(fd) == model.here.read_bytes() == model.data
@@ -82,7 +82,7 @@ def test_a_file_that_was_read_is_read_again_without_the_mount(model: Model):
 
 
 @pytest.mark.full
-def test_safetensors_load_and_programs_run(cluster, fast):
+def test_safetensors_load_and_programs_run_through_passthrough(cluster, fast):
     tensors = {"weight": np.arange(2 * MIB, dtype=np.float32)}
     save_file(tensors, cluster.mountpoint / "model.safetensors")
     (cluster.mountpoint / "echo").write_bytes(Path("/bin/echo").read_bytes() + bytes(SIZE))
@@ -97,7 +97,7 @@ def test_safetensors_load_and_programs_run(cluster, fast):
 
 @pytest.mark.full
 @pytest.mark.parametrize("where", ["here", "there"])
-def test_an_open_descriptor_shows_each_change_when_it_returns(model: Model, home, where):
+def test_a_passthrough_descriptor_shows_each_change_as_soon_as_it_returns(model: Model, home, where):
     fd, expected = model.backed(), home / "expected"
     expected.write_bytes(model.data)
     for name, change in CHANGES.items():
@@ -109,11 +109,11 @@ def test_an_open_descriptor_shows_each_change_when_it_returns(model: Model, home
     assert is_backed(model.mount.path, fd)
 
 
-def test_a_write_shows_before_it_is_stored_and_survives_a_change_elsewhere(model: Model):
+def test_an_uncommitted_write_is_visible_and_survives_a_remote_change(model: Model):
     fd, writer = model.backed(), model.open(os.O_RDWR)
     os.pwrite(writer, b"here", 10)
     assert os.pread(fd, 4, 10) == os.pread(writer, 4, 10) == b"here"
-    through(os.O_WRONLY, lambda other: os.pwrite(other, b"there", 14))(model.there)
+    with_descriptor(os.O_WRONLY, lambda other: os.pwrite(other, b"there", 14))(model.there)
     assert os.pread(fd, 9, 10) == b"herethere"
     os.fsync(writer)
     assert model.there.read_bytes() == model.data[:10] + b"herethere" + model.data[19:]
@@ -128,7 +128,7 @@ def test_a_mapping_follows_changes_after_its_descriptor_is_closed(model: Model, 
 
 
 @pytest.mark.parametrize("where", ["here", "there"])
-def test_a_change_of_a_closed_file_ends_its_copy_and_other_changes_do_not(model: Model, where):
+def test_a_closed_files_copy_survives_attribute_changes_but_not_writes(model: Model, where):
     os.close(open_backed(model.mount.path, model.here))
     path = getattr(model, where)
     path.chmod(0o600)
@@ -139,7 +139,7 @@ def test_a_change_of_a_closed_file_ends_its_copy_and_other_changes_do_not(model:
     assert model.here.read_bytes() == model.data[:9] + b"small" + model.data[14:]
 
 
-def test_a_file_that_is_open_without_its_copy_opens_again(model: Model):
+def test_a_file_that_is_open_without_passthrough_can_be_opened_again(model: Model):
     os.getxattr(model.here, name_of(CacheAction.FINISH, 0))  # makes the copy without a handle whose RELEASE could come late
     assert str(model.here.stat().st_ino) in copies_of(model.mount.path)
     writer = model.open(os.O_RDWR)
@@ -162,9 +162,12 @@ def test_a_removed_file_stays_readable_and_then_frees_its_copy(model: Model):
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_copy_that_another_program_has_damaged_is_not_used(model: Model, is_open):
     fd = open_backed(model.mount.path, model.here)
-    model.held.callback(os.close, fd) if is_open else os.close(fd)
+    if is_open:
+        model.cleanup.callback(os.close, fd)
+    else:
+        os.close(fd)
     [copy] = Path(f"{model.mount.path}.cache").glob(f"copies/*/{model.here.stat().st_ino}")
-    through(os.O_WRONLY, lambda other: os.pwrite(other, b"damage", MIB))(copy)
+    with_descriptor(os.O_WRONLY, lambda other: os.pwrite(other, b"damage", MIB))(copy)
     assert model.here.read_bytes() == model.there.read_bytes() == model.data
 
 
@@ -191,7 +194,7 @@ def test_writes_through_a_mapping_are_stored_by_fsync_and_by_unlocking(model: Mo
         assert model.there.read_bytes() == model.data[:5] + b"firstwrite" + model.data[15:]
         fcntl.flock(writer, fcntl.LOCK_EX)
         mapping[5:10] = b"again"
-        through(os.O_WRONLY, lambda other: os.pwrite(other, b"there", MIB))(model.there)
+        with_descriptor(os.O_WRONLY, lambda other: os.pwrite(other, b"there", MIB))(model.there)
         fcntl.flock(writer, fcntl.LOCK_UN)
         assert mapping[:] == model.there.read_bytes()
         assert (mapping[5:10], mapping[MIB : MIB + 5]) == (b"again", b"there")
@@ -199,7 +202,7 @@ def test_writes_through_a_mapping_are_stored_by_fsync_and_by_unlocking(model: Mo
 
 def test_no_mapping_can_overwrite_an_append_only_file(model: Model):
     set_flags(model.here, APPEND)
-    model.held.callback(set_flags, model.here, 0)
+    model.cleanup.callback(set_flags, model.here, 0)
     fd = model.backed()
     with pytest.raises(PermissionError):
         model.open(os.O_RDWR | os.O_APPEND)
@@ -218,7 +221,7 @@ def test_writes_through_a_mapping_without_a_descriptor_are_stored_after_a_takeov
     wait_for(lambda: model.there.read_bytes() == model.data[:-5] + b"final", "the data to be stored", every_s=0.1)
 
 
-def test_a_successor_keeps_the_modes_of_open_files_and_follows_changes(model: Model, cluster):
+def test_a_takeover_preserves_which_open_files_use_passthrough(model: Model, cluster):
     other = model.here.with_suffix(".other")
     (cluster.mountpoint / other.name).write_bytes(model.data)
     fd, writer = model.backed(), model.open(os.O_WRONLY)
@@ -237,7 +240,7 @@ def test_a_successor_keeps_the_modes_of_open_files_and_follows_changes(model: Mo
     os.close(open_backed(model.mount.path, other))
 
 
-def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
+def test_warm_up_evicts_idle_copies_but_never_a_copy_in_use(cluster):
     names = [f"shard-{number}" for number in range(3)]
     for name in names:
         (cluster.mountpoint / name).write_bytes(bytes(SIZE))
@@ -261,7 +264,7 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
 
 
 @pytest.mark.full
-def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cluster):
+def test_a_copy_in_use_grows_only_within_the_limit_but_keeps_getting_updates(cluster):
     for name in ("log", "idle"):
         (cluster.mountpoint / name).write_bytes(bytes(SIZE))
     tight, there = cluster.mount("tight", "--passthrough", "11MiB"), cluster.mountpoint / "log"
@@ -277,7 +280,7 @@ def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cl
             {copy.name, f"{copy.name}.digests"},
         )
         with mmap.mmap(writer.fileno(), 0) as mapping:
-            through(os.O_WRONLY, lambda fd: os.pwrite(fd, NEW * 3, 7 * MIB))(there)
+            with_descriptor(os.O_WRONLY, lambda fd: os.pwrite(fd, NEW * 3, 7 * MIB))(there)
             os.pwrite(writer.fileno(), b"own", 20 * MIB)
             mapping[:6] = b"mapped"
             os.fsync(writer.fileno())
@@ -299,32 +302,32 @@ def test_an_encrypted_volume_gets_no_copies(cluster, home):
     cluster.unmount("writer")  # a file that is being written would get no copy on any volume
     secret = cluster.mount("secret", "--passthrough", "1G", "--key-file", key, url=url)
     os.getxattr(secret / "model", name_of(CacheAction.FINISH, 0))
-    done = cluster.keelfs("warmup", secret / "model")
-    assert "0 of 1 large file copied" in done.stdout
-    assert "encrypted" in done.stdout + done.stderr
+    warmup = cluster.keelfs("warmup", secret / "model")
+    assert "0 of 1 large file copied" in warmup.stdout
+    assert "encrypted" in warmup.stdout + warmup.stderr
     assert copies_of(secret) == set()
     cluster.unmount("secret")
 
 
-def test_an_overlay_fits_on_top(model: Model, home):
+def test_passthrough_works_below_an_overlayfs(model: Model, home):
     os.close(open_backed(model.mount.path, model.here))
     for name in ("empty", "merged"):
         (home / name).mkdir()
     subprocess.run(
         ["mount", "-t", "overlay", "x", "-o", f"lowerdir={model.mount.path}:{home}/empty", home / "merged"], check=True
     )
-    model.held.callback(subprocess.run, ["umount", home / "merged"], check=True)
+    model.cleanup.callback(subprocess.run, ["umount", home / "merged"], check=True)
     before = read_bytes(model.mount.path)
     assert (home / "merged" / model.here.name).read_bytes() == model.data
     assert read_bytes(model.mount.path) == before
 
 
-def test_a_cache_on_overlayfs_cannot_be_used_and_the_mount_serves_as_usual(cluster, model: Model, home):
+def test_a_cache_on_overlayfs_disables_passthrough_but_reads_still_work(cluster, model: Model, home):
     for name in ("lower", "upper", "work", "cache"):
         (home / name).mkdir()
     layers = f"lowerdir={home}/lower,upperdir={home}/upper,workdir={home}/work"
     subprocess.run(["mount", "-t", "overlay", "x", "-o", layers, home / "cache"], check=True)
-    model.held.callback(subprocess.run, ["umount", home / "cache"], check=True)
+    model.cleanup.callback(subprocess.run, ["umount", home / "cache"], check=True)
     path = cluster.mount("stacked", "--passthrough", "1G", "--cache-dir", home / "cache") / model.here.name
     assert path.read_bytes() == model.data
     wait_for(lambda: "choose a directory on a disk" in cluster.log("stacked"), "the warning")
@@ -335,52 +338,54 @@ def test_a_cache_on_overlayfs_cannot_be_used_and_the_mount_serves_as_usual(clust
 
 @pytest.mark.full
 def test_a_cache_disk_that_hangs_does_not_stop_the_mount(cluster, model: Model):
-    """The event loop created the copy. Another mount plays the disk."""
+    """Regression: the copy was created on the event loop. In this test, another mount acts as the disk."""
     disk = cluster.mount("disk", "--attr-cache", "0", "--entry-cache", "0")
     (disk / "disk").mkdir()
     top = cluster.mount("stuck", "--passthrough", "1G", "--cache-size", "0", "--cache-dir", disk / "disk")
     wait_for(lambda: list(disk.glob("disk/copies/*")), "the directory of the copies")
     with ThreadPoolExecutor(1) as thread:
-        cluster.mounts["disk"].tell(signal.SIGSTOP)
+        cluster.mounts["disk"].send_signal(signal.SIGSTOP)
         try:
             assert thread.submit((top / model.here.name).read_bytes).result(DEADLINE_S) == model.data
             wait_for(lambda: waits_for_fuse(cluster.mounts["stuck"].pid), "a call to the disk")
             thread.submit((top / "made-meanwhile").mkdir).result(DEADLINE_S)
         finally:
-            cluster.mounts["disk"].tell(signal.SIGCONT)
+            cluster.mounts["disk"].send_signal(signal.SIGCONT)
     cluster.unmount("stuck")
     cluster.unmount("disk")
 
 
 @pytest.mark.full
-def test_opens_of_all_kinds_race_with_changes_on_both_mounts(model: Model):
-    """Each writer counts up in a place of its own. No read may show less than the last write that has returned."""
-    stop, done = threading.Event(), {model.here: 0, model.there: 0}
-    places = {model.here: 100, model.there: 4 * MIB}
+def test_readers_that_race_with_writers_on_both_mounts_see_no_stale_data(model: Model):
+    """Each writer increments a counter at its own offset. No read may show less than the last write that has returned."""
+    stop, last_written = threading.Event(), {model.here: 0, model.there: 0}
+    offsets = {model.here: 100, model.there: 4 * MIB}
     model.there.write_bytes(bytes(SIZE))
 
     def write(path: Path) -> None:
-        chance = random.Random(places[path])
+        rng = random.Random(offsets[path])
         for count in range(1, 120):
             number = count.to_bytes(2, "little")
-            through(chance.choice((os.O_WRONLY, os.O_RDWR)), lambda fd: os.pwrite(fd, number, places[path]))(path)  # noqa: B023
-            done[path] = count
-            stop.wait(chance.choice((0, 0, 0, 0.2)))
+            with_descriptor(rng.choice((os.O_WRONLY, os.O_RDWR)), lambda fd: os.pwrite(fd, number, offsets[path]))(path)  # noqa: B023
+            last_written[path] = count
+            stop.wait(rng.choice((0, 0, 0, 0.2)))
 
     def read(seed: int) -> int:
-        chance, backed = random.Random(seed), 0
-        while not stop.wait(chance.choice((0, 0.05, 0.1))):
+        rng, backed_opens = random.Random(seed), 0
+        while not stop.wait(rng.choice((0, 0.05, 0.1))):
             with model.here.open("rb", buffering=0) as file:
-                backed += not seed and is_backed(model.mount.path, file.fileno())
-                for _ in range(chance.choice((1, 5))):
-                    least, data = dict(done), contents(file.fileno())
-                    assert all(int.from_bytes(data[at : at + 2], "little") >= least[path] for path, at in places.items())
-        return backed
+                backed_opens += not seed and is_backed(model.mount.path, file.fileno())
+                for _ in range(rng.choice((1, 5))):
+                    minimum, data = dict(last_written), contents(file.fileno())
+                    assert all(
+                        int.from_bytes(data[offset : offset + 2], "little") >= minimum[path] for path, offset in offsets.items()
+                    )
+        return backed_opens
 
     with ThreadPoolExecutor(4) as threads:
         readers = [threads.submit(read, seed) for seed in range(2)]
         try:
-            list(threads.map(write, places))
+            list(threads.map(write, offsets))
         finally:
             stop.set()
         assert sum(reader.result() for reader in readers)
@@ -395,7 +400,7 @@ def test_a_change_during_a_takeover_reaches_open_descriptors(model: Model):
 
 
 @pytest.mark.full
-def test_a_worker_dies_at_each_step_of_opens_and_writes(cluster, model: Model):
+def test_passthrough_survives_a_worker_crash_at_each_step_of_opens_and_writes(cluster, model: Model):
     mortal = Mortal(cluster, "mortal")
     path = mortal.path / model.here.name
     with mounted(mortal, "--passthrough", "1G"), open(open_backed(mortal.path, path), "rb") as reader:
@@ -414,7 +419,7 @@ def test_a_worker_dies_at_each_step_of_opens_and_writes(cluster, model: Model):
 
 
 @pytest.mark.full
-def test_umount_hears_that_all_is_stored_only_when_mapped_writes_are(model: Model):
+def test_umount_reports_everything_stored_only_after_mapped_writes_are_stored(model: Model):
     model.backed()
     with only_mapped(os.open(model.here, os.O_RDWR), mmap.PROT_READ | mmap.PROT_WRITE) as mapping:
         mapping[:6] = b"mapped"

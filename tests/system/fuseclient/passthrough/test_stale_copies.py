@@ -1,4 +1,4 @@
-"""What a descriptor shows while the mount cannot update its copy: what docs/concepts/passthrough.md says, and nothing worse."""
+"""While the mount cannot update a copy, descriptors are no more stale than docs/concepts/passthrough.md allows."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.full  # each waits until the mount or the leader gives 
 
 
 def overwrite(path: Path, old: bytes) -> bytes:
-    """Returns the new contents, when the change is acknowledged."""
+    """Overwrite the first MiB, and return the file's new contents once the change is acknowledged."""
     new = os.urandom(MIB) + old[MIB:]
     with path.open("r+b") as file:
         file.write(new[:MIB])
     return new
 
 
-def test_a_revoked_mount_opens_nothing_and_its_copy_gets_no_new_bytes_until_it_has_a_grant_again(cluster: Cluster, home: Path):
+def test_a_revoked_mount_refuses_opens_and_updates_no_copy_until_regranted(cluster: Cluster, home: Path):
     there, url, old = cluster.mountpoint / "team/model", f"{cluster.url}/team", os.urandom(SIZE)
     there.parent.mkdir()
     there.write_bytes(old)
@@ -46,7 +46,7 @@ def test_a_revoked_mount_opens_nothing_and_its_copy_gets_no_new_bytes_until_it_h
     cluster.unmount("revoked")
 
 
-def test_a_mount_that_is_cut_off_delays_a_change_but_cannot_stop_it_and_then_catches_up(cluster: Cluster):
+def test_a_partitioned_mount_only_delays_a_change_and_later_updates_its_copy(cluster: Cluster):
     there, old = cluster.mountpoint / "cut-off", os.urandom(SIZE)
     there.write_bytes(old)
     with Proxy(int(cluster.address.rpartition(":")[2])) as proxy, ThreadPoolExecutor(1) as thread:
@@ -67,7 +67,7 @@ def test_a_mount_that_is_cut_off_delays_a_change_but_cannot_stop_it_and_then_cat
         cluster.unmount("far")
 
 
-def test_without_the_store_a_copy_follows_what_needs_no_data_and_no_new_descriptor_gets_old_bytes(
+def test_in_a_store_outage_copies_follow_truncations_and_new_opens_are_not_stale(
     cluster: Cluster, moto: int, monkeypatch: pytest.MonkeyPatch
 ):
     url, old, new = cluster.url_of("remote"), os.urandom(SIZE), os.urandom(MIB)

@@ -16,7 +16,8 @@ import pytest
 from tests.kit.real.held_mounts import Mortal
 from tests.kit.real.mortal import REFUSED
 
-#: Gets a new directory, and the same on another mount. It prepares, yields, makes the calls, yields, and checks.
+#: A generator that takes a new directory's paths on two mounts. It prepares, yields, makes the calls, yields, and checks the
+#: result.
 Case = Callable[[Path, Path], Iterator[None]]
 SMALL, PACKED, LARGE = (random.Random(size).randbytes(size) for size in (100, 20_000, 1_200_000))
 
@@ -152,7 +153,10 @@ _RUNS: Final = itertools.count()  # several tests may share a mount
 
 
 def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool, below: str = "") -> None:
-    """`below`: the directory to work in."""
+    """Run a case once for each of `steps`, and kill the worker at that step. Stop when the case ends before the step.
+
+    With `twice`, the successor is killed too. The case runs below the directory `below`.
+    """
     for deaths, step in enumerate(steps):
         name = Path(below, f"{mount.name}-{case.__name__}-{step}-{next(_RUNS)}")
         mount.serves()
@@ -162,7 +166,8 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
         mount.die_after(step, 1 + step % 7 if twice else 0)
         try:
             next(calls)
-            os.statvfs(mount.path / below)  # the steps after the last reply come before this one's
+            # The worker finishes the steps after the last reply before it answers this call.
+            os.statvfs(mount.path / below)
         finally:
             has_died = mount.spare()
         next(calls, None)
@@ -182,7 +187,7 @@ def batch(here: Path, there: Path) -> Iterator[None]:
 
 
 def refused_batch(here: Path, there: Path) -> Iterator[None]:
-    """One of its files stays open, and a rename and another batch follow it."""
+    """Write a batch that is refused. One of its files stays open, and a rename and another batch follow it."""
     yield
     (here / "a").write_bytes(PACKED)
     with (here / REFUSED).open("wb", buffering=0) as file:

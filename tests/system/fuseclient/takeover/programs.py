@@ -33,9 +33,9 @@ for number in range(20):
 """
 
 
-def run(command: str, where: Path) -> None:
-    done = subprocess.run(["sh", "-ec", command], cwd=where.parent.parent, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{command}: {done.stdout[-1000:]}{done.stderr[-1000:]}"
+def run(command: str, folder: Path) -> None:
+    process = subprocess.run(["sh", "-ec", command], cwd=folder.parent.parent, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, f"{command}: {process.stdout[-1000:]}{process.stderr[-1000:]}"
 
 
 class Programs:
@@ -47,16 +47,16 @@ class Programs:
         self.seed = seed
 
     def random_calls(self) -> None:
-        """Checked against a model, during the run and on another mount afterwards."""
+        """Make random calls, and check them against a model, both during the run and afterwards on another mount."""
         (self.here / "calls").mkdir()
-        words = ["-m", "tests.kit.real.crash_load", self.here / "calls", self.local, self.seed, str(THREADS)]
-        with subprocess.Popen([sys.executable, *map(str, words)], cwd=ROOT) as load:
+        arguments = ["-m", "tests.kit.real.crash_load", self.here / "calls", self.local, self.seed, str(THREADS)]
+        with subprocess.Popen([sys.executable, *map(str, arguments)], cwd=ROOT) as load:
             while not (self.stop.wait(0.1) and (self.local / f"t{THREADS - 1}").exists()) and load.poll() is None:
                 pass
             load.terminate()
         assert load.returncode == 0
         for name in (f"t{number}" for number in range(THREADS)):
-            assert crash_model.check(self.local / name, crash_model.look(self.there / "calls" / name), lost=False) == []
+            assert crash_model.check(self.local / name, crash_model.scan_tree(self.there / "calls" / name), lost=False) == []
 
     def fio(self) -> None:
         while not self.stop.is_set():
@@ -71,7 +71,10 @@ class Programs:
             shutil.rmtree(clone)
 
     def appends(self) -> None:
-        """In a process of its own, like everything that keeps files open: a child of this one would flush them."""
+        """Append lines to a log from a separate process.
+
+        All workloads that keep files open run in their own process, because each child of this process would flush those files.
+        """
         lines = "for n in $(seq 300); do echo $n; done"
         for turn in itertools.count(1):
             run(f"{lines} >> {self.here}/log", self.here)
@@ -80,29 +83,29 @@ class Programs:
                 return
 
     def locks(self) -> None:
-        """Two mounts increment a counter."""
+        """Increment a counter under a lock from both mounts."""
         (self.there / "counter").write_text("0")
         for turn in itertools.count(1):
-            both = [subprocess.Popen([sys.executable, "-Ic", COUNTER, top / "counter"]) for top in (self.here, self.there)]
-            assert [one.wait() for one in both] == [0, 0]
+            processes = [subprocess.Popen([sys.executable, "-Ic", COUNTER, top / "counter"]) for top in (self.here, self.there)]
+            assert [process.wait() for process in processes] == [0, 0]
             if self.stop.is_set():
                 assert int((self.there / "counter").read_text()) == 40 * turn
                 return
 
     def statfs(self) -> None:
-        """The kernel never answers this call from its cache."""
+        """Call statfs, which the kernel never answers from its cache."""
         while not self.stop.wait(0.005):
             os.statvfs(self.here.parent)
 
 
 def work_while_killed(mount: Held, budget: Budget, halfway: Callable[[], None] = lambda: None, below: str = "") -> None:
     """Kill the worker at least twice in each half of the budget, and call `halfway` between the halves."""
-    chance = random.Random(budget.seed)
+    rng = random.Random(budget.seed)
 
     def kill_repeatedly() -> None:
         end_s, kills = time.monotonic() + budget.seconds / 2, 0
         while kills < 2 or time.monotonic() < end_s:
-            let_pass(chance.uniform(0, 0.5), "the kill falls anywhere")
+            let_pass(rng.uniform(0, 0.5), "the kill falls anywhere")
             mount.crash()
             kills += 1
 
@@ -110,14 +113,14 @@ def work_while_killed(mount: Held, budget: Budget, halfway: Callable[[], None] =
     for folder in (mount.path / below / name, cluster.home / name):
         folder.mkdir()
     programs = Programs(mount.path / below / name, cluster.mountpoint / below / name, cluster.home / name, budget.seed)
-    work = (programs.random_calls, programs.fio, programs.git, programs.appends, programs.locks, programs.statfs)
-    with ThreadPoolExecutor(len(work)) as threads:
-        running = [threads.submit(one) for one in work]
+    workloads = (programs.random_calls, programs.fio, programs.git, programs.appends, programs.locks, programs.statfs)
+    with ThreadPoolExecutor(len(workloads)) as threads:
+        futures = [threads.submit(workload) for workload in workloads]
         with contextlib.ExitStack() as stack:
             stack.callback(programs.stop.set)
             kill_repeatedly()
             halfway()
             kill_repeatedly()
-        for one in running:
-            one.result()
+        for future in futures:
+            future.result()
     assert "[error" not in cluster.log(mount.name)

@@ -1,4 +1,4 @@
-"""The life of a holder: upgrades, hand-overs, --attach, its own death, and workers that cannot continue."""
+"""The life cycle of a holder: upgrades, handovers, --attach, its own death, and workers that cannot continue."""
 
 from __future__ import annotations
 
@@ -52,9 +52,11 @@ input("2")
 
 
 @contextlib.contextmanager
-def unsaved(mount: Held) -> Iterator[None]:
-    """A locked file with unsaved data, which must outlast the block. Another process has it open: each child of this one would
-    flush it."""
+def unsaved_locked_file(mount: Held) -> Iterator[None]:
+    """Keep a locked file with unsaved data open during the block, and assert that the lock and the data survive.
+
+    A separate process has the file open, because each child of this process would flush it.
+    """
     name, pipe = f"unsaved-{mount.name}", subprocess.PIPE
     with subprocess.Popen([sys.executable, "-Ic", WRITER, mount.path / name], stdin=pipe, stdout=pipe, bufsize=0) as writer:
         assert writer.stdin is not None
@@ -74,7 +76,7 @@ def unsaved(mount: Held) -> Iterator[None]:
         writer.stdin.write(b"\n")
 
 
-def has_ended(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     try:
         return not Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -86,7 +88,9 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_upgrade_keeps_the_old_release_and_a_later_one_succeeds(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mount, installed = Held(cluster, "upgraded"), cluster.home / "installed"
     installed.mkdir()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -94,9 +98,9 @@ def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch
         monkeypatch.setitem(cluster.env, "NOTIFY_SOCKET", str(cluster.home / "notify"))
         monkeypatch.setitem(cluster.env, "PYTHONPATH", f"{installed}:{Path(__file__).parents[4]}")
         systemd.settimeout(DEADLINE_S)
-        with mounted(mount), unsaved(mount):
+        with mounted(mount), unsaved_locked_file(mount):
             first = mount.holder
-            # It starts, takes the mount, resumes the session, and fails only then.
+            # The broken release starts, takes over the mount, resumes the session, and fails only then.
             broken = "import keelfs.fuseclient.takeover.volume as volume\nvolume.recover = None\n"
             (installed / "sitecustomize.py").write_text(broken)
             refused = cluster.keelfs("client", "upgrade", mount.path, check=False)
@@ -117,17 +121,17 @@ def test_a_plain_mount_cannot_be_upgraded(cluster: Cluster) -> None:
 def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
     mount = Held(cluster, "orphan")
     cluster.mount(mount.name, "--state-dir", mount.state)
-    with unsaved(mount):
+    with unsaved_locked_file(mount):
         cluster.mounts[mount.name].kill()
         wait_for(lambda: MountRecord(mount.path).pid(), "a new holder")
     holder = mount.holder
     os.kill(holder, signal.SIGTERM)
-    wait_for(lambda: has_ended(holder), "the holder to end")
+    wait_for(lambda: has_exited(holder), "the holder to end")
     assert (mount.status.state, mount_table.mounted_at(str(mount.path))) == (HolderState.ENDED, None)
 
 
 @pytest.mark.full
-def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:
+def test_status_profile_and_metrics_work_after_a_takeover(cluster: Cluster) -> None:
     mount, port = Held(cluster, "observed"), free_port_pair()
     address = f"127.0.0.1:{port}"
     with mounted(mount, "--metrics", address):
@@ -155,18 +159,25 @@ def test_data_is_stored_if_the_worker_dies_after_the_unmount(cluster: Cluster) -
 
 
 @pytest.mark.full
-def test_a_request_that_kills_every_worker_fails_alone(cluster: Cluster) -> None:
+def test_a_request_that_kills_every_worker_gets_eio_and_the_mount_survives(cluster: Cluster) -> None:
     mount = Mortal(cluster, "poisoned")
-    with mounted(mount), unsaved(mount):
+    with mounted(mount), unsaved_locked_file(mount):
         with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
             (mount.path / mortal.POISON).stat()
         mount.serves(TRIES_MAX)
 
 
-def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_takeover_on_an_old_kernel_fails_only_the_requests_in_flight(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(cluster.env, mortal.OLD_KERNEL, "1")
     mount = Mortal(cluster, "old")
-    with mounted(mount), unsaved(mount), ThreadPoolExecutor() as threads, (cluster.mountpoint / "old").open("w") as other:
+    with (
+        mounted(mount),
+        unsaved_locked_file(mount),
+        ThreadPoolExecutor() as threads,
+        (cluster.mountpoint / "old").open("w") as other,
+    ):
         fcntl.flock(other, fcntl.LOCK_EX)
         with (mount.path / "old").open() as file:
             waiting = threads.submit(fcntl.flock, file, fcntl.LOCK_EX)
@@ -178,7 +189,7 @@ def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeyp
 
 
 @pytest.mark.parametrize("damage", ["truncated", pytest.param("missing", marks=pytest.mark.full)])
-def test_damaged_records_cost_unsaved_data_and_say_so(cluster: Cluster, damage: str) -> None:
+def test_damaged_takeover_records_lose_only_unsaved_data_and_report_eio(cluster: Cluster, damage: str) -> None:
     mount = Held(cluster, damage)
     with mounted(mount):
         (cluster.mountpoint / f"{damage}-saved").write_bytes(b"saved")
@@ -186,12 +197,15 @@ def test_damaged_records_cost_unsaved_data_and_say_so(cluster: Cluster, damage: 
         writer = os.open(mount.path / f"{damage}-lost", os.O_CREAT | os.O_WRONLY)
         os.write(writer, b"lost")
         with mount.pause():
-            os.truncate(mount.state / "records", 100) if damage == "truncated" else (mount.state / "records").unlink()
+            if damage == "truncated":
+                os.truncate(mount.state / "records", 100)
+            else:
+                (mount.state / "records").unlink()
         assert os.read(reader, 10) == b"saved"
         for call in (lambda: os.fsync(writer), lambda: os.write(writer, b"more")):
             with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
                 call()
-        with contextlib.suppress(OSError):  # it reports the loss, too
+        with contextlib.suppress(OSError):  # this fsync reports the loss too
             os.fsync(reader)
         os.close(reader)
         os.close(writer)
@@ -229,12 +243,12 @@ class Node:
 
     def holder(self, url: str = "") -> Process:
         state = self.mount.state
-        words = ["mount", url or self.cluster.url, "/no/such/directory", "--state-dir", state, "--attach"]
-        words += [f"--tls-{option}={state / option}" for option in ("ca", "cert", "key")]
-        process = Process(words, self.cluster.home / f"{self.mount.name}.log", env={"HOME": "/no/home"})
+        arguments = ["mount", url or self.cluster.url, "/no/such/directory", "--state-dir", state, "--attach"]
+        arguments += [f"--tls-{option}={state / option}" for option in ("ca", "cert", "key")]
+        process = Process(arguments, self.cluster.home / f"{self.mount.name}.log", env={"HOME": "/no/home"})
         process.prefix = (sys.executable, "-Ic", CONTAINER, "setpriv", f"--reuid={NOBODY}")
         process.prefix += (f"--regid={NOBODY}", "--clear-groups", "--pdeathsig=KILL")
-        # Its only capability: other users may have no access to the checkout.
+        # The holder keeps only this capability, because the checkout may be unreadable for other users.
         process.prefix += tuple(f"--{caps}=-all,+dac_read_search" for caps in ("bounding-set", "inh-caps", "ambient-caps"))
         self.holders.append(process)
         process.start()
@@ -242,45 +256,45 @@ class Node:
 
     @contextlib.contextmanager
     def mounted(self) -> Iterator[None]:
-        made = kernel_mount.mount(self.mount.path)
-        done = threading.Event()
+        fuse_mount = kernel_mount.mount(self.mount.path)
+        stop = threading.Event()
         with descriptors.listen(self.mount.state / descriptors.SPARE_SOCKET, owner=(NOBODY, NOBODY)) as spare:
 
             def serve() -> None:
-                while not done.is_set():
+                while not stop.is_set():
                     if select.select([spare], [], [], 0.05)[0]:
-                        descriptors.give(spare, made.fd)
+                        descriptors.give(spare, fuse_mount.fd)
 
             (thread := threading.Thread(target=serve)).start()
             try:
                 yield
             finally:
-                kernel_mount.unmount(made.path, dead=True)
-                done.set()
+                kernel_mount.unmount(fuse_mount.path, dead=True)
+                stop.set()
                 thread.join()
-                made.close()
+                fuse_mount.close()
 
 
-def inner(process: Process) -> int:
-    """The holder in the container."""
+def holder_pid(process: Process) -> int:
+    """Return the PID of the holder that runs inside the container `process`."""
     [pid] = children(process.pid)
     return pid
 
 
 @pytest.fixture
 def node(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Node]:
-    made = Node(cluster, request.node.name[-20:])
-    yield made
-    for process in made.holders:
+    csi_node = Node(cluster, request.node.name[-20:])
+    yield csi_node
+    for process in csi_node.holders:
         process.kill()
 
 
 @pytest.mark.full
-def test_unprivileged_holders_follow_each_other(node: Node) -> None:
+def test_unprivileged_holders_take_over_from_each_other(node: Node) -> None:
     mount = node.mount
     with node.mounted(), contextlib.ExitStack() as stack:
         first = node.holder()
-        stack.enter_context(unsaved(mount))
+        stack.enter_context(unsaved_locked_file(mount))
         second = node.holder()
         assert first.wait() == 0
         with pytest.raises(ProgramError, match="belongs to a mount of"):
@@ -289,10 +303,10 @@ def test_unprivileged_holders_follow_each_other(node: Node) -> None:
             other.start()
             with pytest.raises(ProgramError, match="cannot resume the session"):
                 node.holder(other.url)
-        os.kill(inner(second), signal.SIGKILL)  # and with it the whole container
+        os.kill(holder_pid(second), signal.SIGKILL)  # and with it the whole container
         second.wait()
         third = node.holder()
-        os.kill(inner(third), signal.SIGTERM)
+        os.kill(holder_pid(third), signal.SIGTERM)
         assert third.wait() == 0
         last = node.holder()
         fd = descriptors.fetch(mount.state / descriptors.HOLDER_SOCKET)
@@ -304,12 +318,12 @@ def test_unprivileged_holders_follow_each_other(node: Node) -> None:
 
 @pytest.mark.full
 def test_the_state_of_an_earlier_mount_is_ignored(node: Node) -> None:
-    """As after a reboot."""
+    """This is the situation after a reboot."""
     with node.mounted():
         first = node.holder()
         fd = os.open(node.mount.path / "earlier", os.O_CREAT | os.O_WRONLY)
         os.write(fd, b"unsaved")
-        os.kill(inner(first), signal.SIGKILL)
+        os.kill(holder_pid(first), signal.SIGKILL)
         first.wait()
     with contextlib.suppress(OSError):
         os.close(fd)

@@ -31,7 +31,7 @@ from tests.system.fuseclient.takeover.programs import work_while_killed
 
 pytestmark = pytest.mark.full
 
-LIBC = ctypes.CDLL(None)  # the module mmap keeps a descriptor, whose close would wait
+LIBC = ctypes.CDLL(None)  # Python's mmap keeps a descriptor open, and closing that would block
 LIBC.mmap.restype = ctypes.c_void_p
 
 _numbers = itertools.count()
@@ -41,15 +41,15 @@ def require_clean(cluster: Cluster, volume: str) -> None:
     cluster.keelfs("fsck", "--deep", cluster.url_of(volume))
 
 
-def recorded(mount: Held) -> list[SlotRecord] | None:
-    """None if the worker has changed the records meanwhile."""
+def load_records(mount: Held) -> list[SlotRecord] | None:
+    """Return the mount's takeover records, or None if the worker changed them while they were read."""
     with suppress(DamagedRecords), closing(Slots(mount.state / RECORDS_FILE)) as slots:
         return slots.load()
     return None
 
 
 def has_handles(mount: Held) -> bool:
-    return (found := recorded(mount)) is None or any(record.kind == kinds.HANDLE for record in found)
+    return (records := load_records(mount)) is None or any(record.kind == kinds.HANDLE for record in records)
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def held(two_groups: Cluster) -> Iterator[Held]:
         yield mount
 
 
-def test_what_is_open_below_two_junctions_goes_on(held: Held) -> None:
+def test_open_files_listings_and_locks_below_nested_junctions_survive_a_takeover(held: Held) -> None:
     cluster = held.cluster
     outer = attach(cluster)
     inner = Path(outer, attach(cluster, outer))
@@ -67,25 +67,28 @@ def test_what_is_open_below_two_junctions_goes_on(held: Held) -> None:
     for name in names:
         (here / "d" / name).touch()
     with ExitStack() as stack:
-        files = [stack.enter_context((place / "f").open("w+b", buffering=0)) for place in (held.path, here.parent, here)]
+        files = [stack.enter_context((folder / "f").open("w+b", buffering=0)) for folder in (held.path, here.parent, here)]
         listing = stack.enter_context(os.scandir(here / "d"))
         stack.callback(os.close, directory := os.open(here / "d", os.O_PATH))
-        seen = [next(listing).name]
+        listed = [next(listing).name]
         fcntl.flock(files[-1], fcntl.LOCK_EX)
-        for turn in (b"one", b"two"):
+        for data in (b"one", b"two"):
             for file in files:
-                file.write(turn)
+                file.write(data)
             held.crash()
         assert os.stat("..", dir_fd=directory).st_ino == here.stat().st_ino
         os.mkdir("new", dir_fd=directory)
-        assert {*seen, *(entry.name for entry in listing)} - {"new"} == names
+        assert {*listed, *(entry.name for entry in listing)} - {"new"} == names
         assert is_locked(there / "f")
-    assert [(place / "f").read_bytes() for place in (cluster.mountpoint, there.parent, there)] == [b"onetwo"] * 3
+    assert [(folder / "f").read_bytes() for folder in (cluster.mountpoint, there.parent, there)] == [b"onetwo"] * 3
     wait_for(lambda: not is_locked(there / "f"), "the release")
 
 
 def test_a_user_crosses_a_junction_while_its_volume_is_taken_over(held: Held) -> None:
-    """The kernel ignores attributes that an invalidation has overtaken. It then took the stand-in's mode, and gave EACCES."""
+    """Regression: the kernel used the mode of the junction's placeholder, and returned EACCES.
+
+    It had ignored the real attributes, because an invalidation overtook them.
+    """
     cluster, name = held.cluster, attach(held.cluster)
     (file := held.path / name / "f").write_text("open to all")
     with ExitStack() as stack:
@@ -97,29 +100,29 @@ def test_a_user_crosses_a_junction_while_its_volume_is_taken_over(held: Held) ->
         assert reader.communicate()[0] == b"open to all"
 
 
-def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
+def test_an_unreachable_volume_delays_only_its_own_calls_after_a_takeover(held: Held) -> None:
     cluster, name = held.cluster, attach(held.cluster)
-    written, closed = (os.open(held.path / name / one, os.O_CREAT | os.O_RDWR) for one in "ab")
-    os.write(written, PACKED)
-    fcntl.flock(closed, fcntl.LOCK_EX)
+    written_fd, locked_fd = (os.open(held.path / name / file_name, os.O_CREAT | os.O_RDWR) for file_name in "ab")
+    os.write(written_fd, PACKED)
+    fcntl.flock(locked_fd, fcntl.LOCK_EX)
     with ThreadPoolExecutor() as threads:
         with frozen(cluster.group_pid("n1", 2)):
             held.crash()
-            waiting = [threads.submit(os.write, written, b"more"), threads.submit(os.close, closed)]
+            waiting = [threads.submit(os.write, written_fd, b"more"), threads.submit(os.close, locked_fd)]
             for _ in range(2):
                 (held.path / "beside").write_bytes(bytes(40 << 20))  # more than the records hold
                 held.crash()
             assert not waiting[0].done()
-        for one in waiting:
-            one.result()
-    os.close(written)
+        for future in waiting:
+            future.result()
+    os.close(written_fd)
     assert (cluster.mountpoint / name / "a").read_bytes() == PACKED + b"more"
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "b"), "the release")
 
 
 @pytest.mark.parametrize("dies_again", [False, True])
-def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again: bool) -> None:
-    """The kernel sends only RELEASE for it, and never again."""
+def test_unmapping_a_file_of_an_unreachable_volume_eventually_releases_its_lock(held: Held, dies_again: bool) -> None:
+    """The kernel sends only a RELEASE for the file, and never resends it."""
     cluster, name = held.cluster, attach(held.cluster)
     (held.path / name / "f").write_bytes(PACKED)
     with (held.path / name / "f").open("rb") as file:
@@ -151,19 +154,19 @@ def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluste
         two_groups.mount(mount.name, "--state-dir", mount.state)
 
 
-def test_a_volume_is_destroyed_and_another_detached_during_the_pause(held: Held) -> None:
+def test_a_takeover_handles_volumes_destroyed_or_detached_during_the_pause(held: Held) -> None:
     cluster = held.cluster
-    gone, detached = attach(cluster), attach(cluster)
-    lost, kept = (os.open(held.path / name / "f", os.O_CREAT | os.O_RDWR) for name in (gone, detached))
-    for fd in (lost, kept):
+    destroyed, detached = attach(cluster), attach(cluster)
+    destroyed_fd, detached_fd = (os.open(held.path / name / "f", os.O_CREAT | os.O_RDWR) for name in (destroyed, detached))
+    for fd in (destroyed_fd, detached_fd):
         os.fsync(fd)
         os.write(fd, PACKED)
     with held.pause():
-        cluster.keelfs("volume", "destroy", cluster.url_of(gone), "--force", "--yes")
+        cluster.keelfs("volume", "destroy", cluster.url_of(destroyed), "--force", "--yes")
         cluster.keelfs("volume", "detach", f"{cluster.url}/{detached}")
-    assert errno_of(os.fsync, lost)
-    errno_of(os.close, lost)
-    os.close(kept)
+    assert errno_of(os.fsync, destroyed_fd)
+    errno_of(os.close, destroyed_fd)
+    os.close(detached_fd)
     wait_for(lambda: not os.listdir(held.path / detached), "the detach")
     cluster.keelfs("volume", "attach", detached, f"{cluster.url}/again")
     wait_for(lambda: errno_of(os.stat, held.path / "again/f") == 0, "the attach")
@@ -205,7 +208,7 @@ def open_max(two_groups: Cluster, monkeypatch: pytest.MonkeyPatch) -> int:
     return low_limits.OPEN_VOLUMES_MAX
 
 
-def test_idle_volumes_leave_the_records(open_max: int, held: Held) -> None:
+def test_idle_volumes_are_removed_from_the_takeover_records(open_max: int, held: Held) -> None:
     names = [attach(held.cluster) for _ in range(open_max + 3)]
     for turn in range(2):
         for name in names:
@@ -213,9 +216,11 @@ def test_idle_volumes_leave_the_records(open_max: int, held: Held) -> None:
         held.crash()
     assert all((held.path / name / turn).read_bytes() == PACKED for name in names for turn in "01")
     with held.cluster.admin() as client:
-        sessions = client.of_group(2).status
-        wait_for(lambda: sum(one.volume in names for one in sessions().sessions) <= open_max, "idle sessions", every_s=0.5)
-    wait_for(lambda: 0 < len({record.section for record in recorded(held) or ()}) <= open_max + 1, "their sections to end")
+        status = client.of_group(2).status
+        wait_for(
+            lambda: sum(session.volume in names for session in status().sessions) <= open_max, "idle sessions", every_s=0.5
+        )
+    wait_for(lambda: 0 < len({record.section for record in load_records(held) or ()}) <= open_max + 1, "their sections to end")
 
 
 @pytest.fixture(scope="module", params=["async", "sync"])
@@ -228,13 +233,13 @@ def mortal(two_groups: Cluster, request: pytest.FixtureRequest) -> Iterator[tupl
 
 @pytest.mark.parametrize("case", [*CASES, batch, refused_batch], ids=lambda case: case.__name__)
 @pytest.mark.rotating(7)
-def test_two_deaths_at_every_step_below_a_junction(mortal: tuple[Mortal, str], case: Case) -> None:
+def test_calls_below_a_junction_survive_two_worker_crashes_at_every_step(mortal: tuple[Mortal, str], case: Case) -> None:
     die_at_steps(mortal[0], case, itertools.count(1), twice=True, below=mortal[1])
 
 
 @pytest.mark.parametrize("first_step", range(1, 5))
 @pytest.mark.rotating(4)
-def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster, first_step: int) -> None:
+def test_the_first_junction_crossing_survives_a_worker_crash_at_every_step(two_groups: Cluster, first_step: int) -> None:
     name = attach(two_groups)
     for step in itertools.count(first_step, 4):
         with mounted(mount := Mortal(two_groups, f"first{step}")):

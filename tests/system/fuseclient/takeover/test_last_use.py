@@ -16,8 +16,8 @@ from tests.kit.real.held_mounts import Held, attach, mounted
 pytestmark = pytest.mark.full
 
 
-def read_among(cluster: Cluster, directory: str, volume: str = "") -> set[str]:
-    inodes = {one.name: one.inode() for one in os.scandir(cluster.mountpoint / directory)}
+def names_marked_as_read(cluster: Cluster, directory: str, volume: str = "") -> set[str]:
+    inodes = {entry.name: entry.inode() for entry in os.scandir(cluster.mountpoint / directory)}
     with cluster.admin() as admin:
         volume = volume or cluster.url.rpartition("/")[2]
         return {name for name, ino in inodes.items() if admin.inode_info(volume, ino=ino).read_day}
@@ -30,9 +30,9 @@ def fill(cluster: Cluster, directory: str, *names: str) -> None:
     (top / "link").symlink_to("elsewhere")
 
 
-def test_the_reads_of_a_noatime_mount_and_of_the_api_count(cluster: Cluster, tmp_path: Path) -> None:
+def test_reads_by_a_noatime_mount_and_by_the_api_reach_the_use_map(cluster: Cluster, tmp_path: Path) -> None:
     fill(cluster, "uses", "read", "empty", "source", "api", "warmed")
-    mount, began = Held(cluster, "uses"), str(datetime.now(UTC).date())
+    mount, start_date = Held(cluster, "uses"), str(datetime.now(UTC).date())
     with mounted(mount, "-o", "noatime", "--cache-dir", tmp_path):
         top = mount.path / "uses"
         cluster.keelfs("warmup", top)
@@ -47,29 +47,29 @@ def test_the_reads_of_a_noatime_mount_and_of_the_api_count(cluster: Cluster, tmp
         (top / "leased/new").read_bytes()
     with keelfs.Volume(cluster.url, read_only=True) as volume, volume.open("uses/api", "rb") as file:
         file.read()
-    assert read_among(cluster, "uses") == {"read", "empty", "link", "source", "api"}
-    assert read_among(cluster, "uses/leased") == {"new"}
-    shown = json.loads(cluster.keelfs("file", "info", "--json", cluster.mountpoint / "uses/read").stdout)
-    assert shown["last_read"] in (began, str(datetime.now(UTC).date()))
+    assert names_marked_as_read(cluster, "uses") == {"read", "empty", "link", "source", "api"}
+    assert names_marked_as_read(cluster, "uses/leased") == {"new"}
+    file_info = json.loads(cluster.keelfs("file", "info", "--json", cluster.mountpoint / "uses/read").stdout)
+    assert file_info["last_read"] in (start_date, str(datetime.now(UTC).date()))
 
 
-def test_the_reads_of_a_mounted_snapshot_count(cluster: Cluster) -> None:
+def test_reads_of_a_mounted_snapshot_reach_the_use_map(cluster: Cluster) -> None:
     fill(cluster, "shot", "read", "empty", "listed")
     cluster.keelfs("snapshot", "create", cluster.mountpoint / "shot", "s")
     mount = Held(cluster, "shot")
     with mounted(mount, url=f"{cluster.url}/shot@s"):
-        assert all(one.lstat() for one in mount.path.iterdir())
+        assert all(path.lstat() for path in mount.path.iterdir())
         assert (mount.path / "read").read_bytes() != (mount.path / "empty").read_bytes()
         (mount.path / "link").readlink()
         mount.crash()
-    assert read_among(cluster, "shot") == {"read", "empty", "link"}
+    assert names_marked_as_read(cluster, "shot") == {"read", "empty", "link"}
 
 
-def test_the_reads_below_a_junction_count(two_groups: Cluster) -> None:
+def test_reads_below_a_junction_reach_the_use_map(two_groups: Cluster) -> None:
     fill(two_groups, name := attach(two_groups), "read", "unread")
     mount = Held(two_groups, "uses")
     with mounted(mount, "-o", "ro"):
         (mount.path / name / "read").read_bytes()
         mount.crash()
         os.statvfs(mount.path / name)  # waits until the successor has resumed the volume
-    assert read_among(two_groups, name, name) == {"read"}
+    assert names_marked_as_read(two_groups, name, name) == {"read"}

@@ -1,4 +1,4 @@
-"""What programs have open survives a takeover; and what happens when the pause is too long for leases or the session."""
+"""Open files, listings and locks survive a takeover. Also covers pauses that outlast leases or the session."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def is_eio(error: OSError) -> bool:
 
 
 @pytest.mark.full
-def test_a_removed_file_and_a_listing_go_on(held: Held) -> None:
+def test_an_unlinked_open_file_and_a_listing_survive_a_takeover(held: Held) -> None:
     here = held.path / "listed"
     here.mkdir()
     names = {f"{number:0200}" for number in range(600)}
@@ -45,15 +45,15 @@ def test_a_removed_file_and_a_listing_go_on(held: Held) -> None:
         file.write(b"x" * 100_000)
         os.fsync(file.fileno())
         os.unlink(file.name)
-        seen = [next(listing).name]
+        listed = [next(listing).name]
         held.crash()
         assert os.listdir(held.path)  # through a handle that must not be mistaken for the listing's
-        seen += [entry.name for entry in listing]
-        assert sorted(seen) == sorted(names)
+        listed += [entry.name for entry in listing]
+        assert sorted(listed) == sorted(names)
         assert os.pread(file.fileno(), 200_000, 0) == b"x" * 100_000
 
 
-def test_a_wait_for_a_lock_goes_on(held: Held) -> None:
+def test_a_lock_wait_survives_a_takeover(held: Held) -> None:
     cluster = held.cluster
     with (cluster.mountpoint / "lock").open("w") as other, (held.path / "lock").open("w") as file:
         fcntl.flock(other, fcntl.LOCK_EX)
@@ -73,17 +73,17 @@ def test_a_wait_for_a_lock_goes_on(held: Held) -> None:
 def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> None:
     cluster = held.cluster
     (cluster.mountpoint / "slow").write_bytes(b"x" * 100_002)
-    with (cluster.mountpoint / "slow").open() as written:
-        os.fsync(written.fileno())
+    with (cluster.mountpoint / "slow").open() as stored_file:
+        os.fsync(stored_file.fileno())
     [block] = [path for path in cluster.objects() if path.name.endswith("_100002")]
     block.rename(aside := block.with_name("aside"))
-    os.mkfifo(block)  # reading it waits
+    os.mkfifo(block)  # reading the object now blocks
     with ThreadPoolExecutor() as threads:
-        fd = os.open(held.path / "slow", os.O_RDONLY | os.O_DIRECT)  # the kernel repeats no such read by itself
+        fd = os.open(held.path / "slow", os.O_RDONLY | os.O_DIRECT)  # the kernel never retries a direct read by itself
         reading = threads.submit(os.read, fd, 4096)
-        for kill in reversed(range(TRIES_MAX + 2)):
+        for kills_left in reversed(range(TRIES_MAX + 2)):
             wait_for(lambda: reading.done() or waits_in(children(held.holder)[0], "wait_for_partner", "fifo_open"), "the read")
-            if not kill:
+            if not kills_left:
                 aside.replace(block)
             held.crash()
         try:
@@ -93,16 +93,18 @@ def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> N
 
 
 @pytest.mark.full
-def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
-    """In a cluster of its own: the crashes of other tests can cost their certificate the right to cache."""
+def test_pages_cached_before_a_takeover_are_still_invalidated(home: Path) -> None:
+    """This test needs its own cluster, because the crashes in other tests can make their certificate lose the right
+    to cache.
+    """
     with Cluster(home) as cluster:
         cluster.start_mounted()
-        with mounted(held := Held(cluster, "held")):
+        with mounted(mount := Held(cluster, "held")):
             there = cluster.mountpoint / "mapped"
             there.write_bytes(b"old")
-            with (held.path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+            with (mount.path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
                 assert mapped[:] == b"old"
-                held.crash()
+                mount.crash()
                 assert mapped[:] == b"old"
                 with there.open("r+b") as other:
                     other.write(b"new")
@@ -110,7 +112,7 @@ def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
+def test_the_takeover_records_stay_small_during_large_writes(held: Held) -> None:
     block, largest = os.urandom(1 << 20), 0
     with (held.path / "large").open("wb", buffering=0) as file:
         for number in range(100):
@@ -123,39 +125,39 @@ def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
 
 
 @pytest.mark.full
-def test_long_writes_go_on_through_crashes_and_upgrades(cluster: Cluster) -> None:
-    held, data, ended = Held(cluster, "long"), os.urandom(1 << 20), threading.Event()
+def test_long_writes_continue_through_crashes_and_upgrades(cluster: Cluster) -> None:
+    mount, data, stop = Held(cluster, "long"), os.urandom(1 << 20), threading.Event()
 
     def write(name: str) -> int:
-        with (held.path / name).open("wb", buffering=0) as file:
-            while not ended.wait(0.01):
+        with (mount.path / name).open("wb", buffering=0) as file:
+            while not stop.wait(0.01):
                 file.write(data)
             return file.tell() // len(data)
 
-    with mounted(held), ThreadPoolExecutor() as pool:
+    with mounted(mount), ThreadPoolExecutor() as pool:
         writers = {name: pool.submit(write, name) for name in ("long1", "long2")}
         try:
             for _ in range(2):
-                held.crash()
-                held.cluster.keelfs("client", "upgrade", held.path)
+                mount.crash()
+                mount.cluster.keelfs("client", "upgrade", mount.path)
         finally:
-            ended.set()
+            stop.set()
     for name, writer in writers.items():
-        with (held.cluster.mountpoint / name).open("rb") as file:
+        with (mount.cluster.mountpoint / name).open("rb") as file:
             assert all(file.read(len(data)) == data for _ in range(writer.result()))
             assert not file.read()
 
 
 @pytest.mark.full
-def test_a_worker_that_cannot_finish_dying_is_replaced(held: Held) -> None:
-    """Its thread waits in the kernel to drop a page, which a read has locked that only the next worker can answer."""
+def test_a_killed_worker_that_is_stuck_in_the_kernel_is_replaced(held: Held) -> None:
+    """One of the worker's threads waits to drop a page. That page is locked by a read that only the next worker can answer."""
     cluster = held.cluster
     (cluster.mountpoint / "stuck").write_bytes(b"x" * 100_001)
-    with (cluster.mountpoint / "stuck").open() as written:
-        os.fsync(written.fileno())
+    with (cluster.mountpoint / "stuck").open() as stored_file:
+        os.fsync(stored_file.fileno())
     [block] = [path for path in cluster.objects() if path.name.endswith("_100001")]
     block.rename(aside := block.with_name("aside"))
-    os.mkfifo(block)  # reading it waits
+    os.mkfifo(block)  # reading the object now blocks
     [worker], takeovers = children(held.holder), held.status.takeovers
     with ThreadPoolExecutor() as threads, (held.path / "stuck").open("rb") as file:
         reading = threads.submit(file.read)
@@ -177,15 +179,15 @@ def append(path: Path) -> None:
 def waits_in(pid: int, *functions: str) -> bool:
     for thread in os.listdir(f"/proc/{pid}/task"):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/wchan") as file:
-            where = file.read()
-            if any(function in where for function in functions):
+            wait_channel = file.read()
+            if any(function in wait_channel for function in functions):
                 return True
     return False
 
 
 @pytest.mark.full
 @pytest.mark.leases
-def test_changes_arrive_late_after_a_pause_beyond_the_lease_period(held: Held) -> None:
+def test_changes_are_written_back_after_a_pause_longer_than_the_lease_period(held: Held) -> None:
     (held.path / "late").mkdir()
     (held.path / "late" / "mine").write_bytes(b"x" * 10_000)
     with ThreadPoolExecutor(1) as program, held.pause():
@@ -202,7 +204,7 @@ def restart(cluster: Cluster, session_ttl: str) -> None:
 
 
 @pytest.mark.leases
-def test_a_pause_beyond_the_session_loses_only_locks(home: Path) -> None:
+def test_a_pause_longer_than_the_session_ttl_loses_only_locks(home: Path) -> None:
     with Cluster(home, options=("--session-ttl", "120s")) as cluster:
         cluster.start()
         with mounted(mount := Held(cluster, "expired")):
@@ -217,8 +219,8 @@ def test_a_pause_beyond_the_session_loses_only_locks(home: Path) -> None:
                 restart(cluster, "120s")
                 with keelfs.Volume(cluster.url) as other:
                     other.write_bytes("d", b"theirs")
-                    other.utime("d", (1, 1))  # no time shows that this is the newer write
-            wait_for(lambda: [one.read_bytes() for one in mount.path.glob("d.set-aside-*")] == [b"miners"], "the copy")
+                    other.utime("d", (1, 1))  # so that no timestamp reveals that this is the newer write
+            wait_for(lambda: [path.read_bytes() for path in mount.path.glob("d.set-aside-*")] == [b"miners"], "the copy")
             mount.crash()  # the next worker must know of the loss, too
             os.fsync(dirty)
             with pytest.raises(OSError, check=is_eio):

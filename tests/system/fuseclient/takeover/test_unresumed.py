@@ -1,4 +1,4 @@
-"""An attached volume that a successor cannot resume, yet or at all."""
+"""Attached volumes that a successor cannot resume, temporarily or permanently."""
 
 from __future__ import annotations
 
@@ -33,35 +33,37 @@ from tests.kit.waiting import DEADLINE_S, wait_for
 
 @pytest.fixture
 def encrypted(two_groups: Cluster, tmp_path: Path) -> Iterator[tuple[Held, Path]]:
-    """A mount of an encrypted volume, and the junction of one with another key."""
+    """A mount of an encrypted volume, and the path of a junction to a volume with a different key."""
     keys = [tmp_path / name for name in ("outer", "inner")]
     for key in keys:
         two_groups.keelfs("volume", "key", "create", key)
     outer = attach(two_groups, "", "--key-file", keys[0])
     inner = attach(two_groups, outer, "--key-file", keys[1])
     mount = Held(two_groups, outer)
-    (both := mount.path.with_suffix(".key")).write_bytes(b"".join(map(Path.read_bytes, keys)))
-    both.chmod(0o600)
-    with mounted(mount, "--key-file", both, url=f"{two_groups.url}/{outer}"):
+    (key_file := mount.path.with_suffix(".key")).write_bytes(b"".join(map(Path.read_bytes, keys)))
+    key_file.chmod(0o600)
+    with mounted(mount, "--key-file", key_file, url=f"{two_groups.url}/{outer}"):
         yield mount, mount.path / inner
 
 
 @contextlib.contextmanager
 def without_inner_key(mount: Held) -> Iterator[None]:
-    both = mount.path.with_suffix(".key")
-    keys = both.read_bytes()
-    both.write_bytes(keys[: len(keys) // 2])
+    key_file = mount.path.with_suffix(".key")
+    keys = key_file.read_bytes()
+    key_file.write_bytes(keys[: len(keys) // 2])
     try:
         mount.crash()
         yield
     finally:
-        both.write_bytes(keys)
+        key_file.write_bytes(keys)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("dies_again", [False, True])
 @pytest.mark.rotating(2)
-def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple[Held, Path], dies_again: bool) -> None:
+def test_closing_files_of_an_unresumed_volume_does_not_block_other_reads(
+    encrypted: tuple[Held, Path], dies_again: bool
+) -> None:
     """An unanswered RELEASE counts against the kernel's limit for background requests, as reads do."""
     mount, inner = encrypted
     (mount.path / "beside").write_bytes(bytes(1 << 20))
@@ -78,7 +80,7 @@ def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple
 
 
 @pytest.mark.full
-def test_a_program_with_an_open_file_can_exit_while_the_volume_is_away(two_groups: Cluster) -> None:
+def test_a_program_with_an_open_file_can_exit_while_the_volume_is_unreachable(two_groups: Cluster) -> None:
     name = attach(two_groups)
     script = "import os, sys; os.open(sys.argv[1], os.O_CREAT | os.O_RDWR); print(flush=True); sys.stdin.read()"
     with mounted(mount := Held(two_groups, name)):
@@ -92,8 +94,8 @@ def test_a_program_with_an_open_file_can_exit_while_the_volume_is_away(two_group
         assert (mount.path / name / "f").exists()
 
 
-async def test_its_loss_is_reported_after_a_failed_opening(tmp_path: Path) -> None:
-    """Its session has ended, for example with its grant."""
+async def test_a_recorded_loss_survives_failed_attempts_to_open_its_volume(tmp_path: Path) -> None:
+    """Opening fails if the volume's session has ended, for example because its grant was revoked."""
     records = open_records(tmp_path, continues=False)
     with contextlib.closing(records.slots):
         records.add("v").changes.note_loss()
@@ -105,7 +107,7 @@ async def test_its_loss_is_reported_after_a_failed_opening(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("call", ["syncfs", "fsyncdir"])
 async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_path: Path, call: str) -> None:
-    """Linux 7.3 and older do not send syncfs."""
+    """This test uses no real mount, because Linux 7.3 and older do not send syncfs."""
     records = open_records(tmp_path, continues=False)
     with contextlib.closing(records.slots):
         records.add("v").writes.file(7).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
@@ -125,28 +127,28 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
 @pytest.mark.full
 @pytest.mark.parametrize("first_step", range(1, 4))
 @pytest.mark.rotating(3)
-def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(
+def test_a_crash_in_the_first_junction_crossing_does_not_skip_the_store_owner_check(
     two_groups: Cluster, first_step: int
 ) -> None:
     name, other = attach(two_groups), attach(two_groups)
-    ours, theirs = (
-        next(Path(urlsplit(f"{two_groups.store}{one}").path).rglob(Path(record_key("v")).name)) for one in (name, other)
+    own_record, foreign_record = (
+        next(Path(urlsplit(f"{two_groups.store}{volume}").path).rglob(Path(record_key("v")).name)) for volume in (name, other)
     )
-    ours.write_bytes(theirs.read_bytes())
+    own_record.write_bytes(foreign_record.read_bytes())
     for step in itertools.count(first_step, 3):
         with mounted(mount := Mortal(two_groups, f"{name}-{step}")):
             mount.serves()
             mount.die_after(step)
             refusal = errno_of(os.mkdir, mount.path / name / "d")
             has_died = mount.spare()
-        assert ours.read_bytes() == theirs.read_bytes(), "something has taken ownership of the store"
+        assert own_record.read_bytes() == foreign_record.read_bytes(), "something has taken ownership of the store"
         assert refusal, f"after a death at step {step}"
         if not has_died:
             return
 
 
 @pytest.mark.full
-def test_its_changes_wait_in_the_records_while_its_key_is_missing(encrypted: tuple[Held, Path]) -> None:
+def test_changes_of_an_attached_volume_stay_recorded_while_its_key_is_missing(encrypted: tuple[Held, Path]) -> None:
     mount, inner = encrypted
     with (inner / "f").open("wb", buffering=0) as file:
         file.write(b"secret" * 999)
@@ -158,7 +160,7 @@ def test_its_changes_wait_in_the_records_while_its_key_is_missing(encrypted: tup
 
 
 @pytest.mark.full
-def test_an_unmount_reports_the_changes_that_still_wait(encrypted: tuple[Held, Path]) -> None:
+def test_an_unmount_reports_the_unsaved_changes_of_an_unresumed_volume(encrypted: tuple[Held, Path]) -> None:
     mount, inner = encrypted
     fd = os.open(inner / "f", os.O_CREAT | os.O_WRONLY)
     os.write(fd, b"unsaved")

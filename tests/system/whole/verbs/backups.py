@@ -27,8 +27,8 @@ _BACKUPS_MAX: Final = 4
 
 
 def _back_up(step: Step, volume: str) -> None:
-    [made] = json.loads(step.command("backup", "run", step.world.cluster.url_of(volume), "--json"))
-    step.model.backups.append(Backup(made["name"], volume, step.model.tree(VOLUMES[volume])))
+    [backup] = json.loads(step.command("backup", "run", step.world.cluster.url_of(volume), "--json"))
+    step.model.backups.append(Backup(backup["name"], volume, step.model.tree(VOLUMES[volume])))
 
 
 def _make_room(step: Step) -> None:
@@ -45,21 +45,21 @@ def back_up(step: Step) -> None:
 @verb(Kind.COMMAND, weight=0.7)
 def delete_backup(step: Step) -> None:
     backups = step.model.backups
-    old = backups.pop(at := step.pick(range(len(backups))))
-    step.tell(f"deletes backup {at}, of {old.volume}")
+    old = backups.pop(index := step.pick(range(len(backups))))
+    step.log(f"deletes backup {index}, of {old.volume}")
     step.command("backup", "delete", step.world.cluster.url_of(old.volume), old.name, "--yes", done="no backup", is_told=False)
 
 
 @verb(Kind.ALONE, weight=1.5)
 def restore_backup(step: Step) -> None:
-    """An earlier one or the latest, as a further volume, which shares the objects of the first."""
+    """Restore an earlier backup or the latest state as a new volume that shares the original's objects, and compare it."""
     backups, volume = step.model.backups, step.pick(list(VOLUMES))
-    at = step.pick(range(len(backups) + 1))
-    if at == len(backups):
+    index = step.pick(range(len(backups) + 1))
+    if index == len(backups):
         step.world.sync(MOUNTS)
         step.world.await_archive()
-    backup = backups[at] if at < len(backups) else Backup("latest", volume, step.model.tree(VOLUMES[volume]))
-    step.tell(f"backup {at} of {len(backups)}, of {backup.volume}")
+    backup = backups[index] if index < len(backups) else Backup("latest", volume, step.model.tree(VOLUMES[volume]))
+    step.log(f"backup {index} of {len(backups)}, of {backup.volume}")
     _compare_copy(step, backup)
 
 
@@ -82,8 +82,11 @@ def rehearse(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.4)
 def lose_servers(step: Step) -> None:
-    """After the backups have got all changes, at their own pace. The restored cluster may be lost again at once.
-    Of two suspended tokens, it refuses only the one whose revocation was repeated."""
+    """Lose all servers once the backups have caught up, and restore the cluster. The restored cluster may be lost again at
+    once.
+
+    Of two suspended tokens, the restored cluster must refuse only the token whose revocation was repeated.
+    """
     world = step.world
     tokens = SuspendedTokens(world.cluster, world.cluster.url)
     world.sync(MOUNTS)
@@ -94,7 +97,7 @@ def lose_servers(step: Step) -> None:
     if step.pick([True, False, False]):
         node = _restore(step)
         if step.pick([True, False]):
-            step.tell("it runs, and is lost too")
+            step.log("it runs, and is lost too")
             world.cluster.nodes[node].start()
         world.lose_servers()
     world.rebuild(_restore(step))
@@ -105,14 +108,14 @@ def lose_servers(step: Step) -> None:
 @verb(Kind.ALONE, weight=0.25)
 def restore_earlier_state(step: Step) -> None:
     def mark() -> Callable[[], None]:
-        then = datetime.fromtimestamp(step.model.ages.now_ns() / 1e9, UTC).isoformat()
+        marked_time = datetime.fromtimestamp(step.model.ages.now_ns() / 1e9, UTC).isoformat()
 
-        def come_back() -> None:
+        def roll_back() -> None:
             step.world.lose_servers()
-            step.tell("--until that time")
-            step.world.rebuild(_restore(step, "--until", then))
+            step.log("--until that time")
+            step.world.rebuild(_restore(step, "--until", marked_time))
 
-        return come_back
+        return roll_back
 
     if step.model.has_future_log:  # `--until` would stop at the jump. A restored cluster starts a new log
         lose_servers(step)
@@ -121,17 +124,17 @@ def restore_earlier_state(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.25)
 def recover_from_old_node(step: Step) -> None:
-    """The only survivor was down during the last changes."""
+    """Recover the cluster from its only surviving node, which was down during the last changes."""
     world, cluster = step.world, step.world.cluster
     node = step.pick(list(cluster.nodes))
 
     def mark() -> Callable[[], None]:
         step.command("cluster", "verify", cluster.address)  # so all nodes have all changes
-        step.tell(f"stops {node}")
+        step.log(f"stops {node}")
         cluster.nodes[node].stop()
-        return come_back
+        return roll_back
 
-    def come_back() -> None:
+    def roll_back() -> None:
         world.lose_servers(but=node)
         step.command("cluster", "recover", "--data", cluster.data(node), "--yes-i-accept-data-loss")
         world.rebuild(node, takes_ownership=True)
@@ -140,15 +143,24 @@ def recover_from_old_node(step: Step) -> None:
 
 
 def _restore(step: Step, *options: str) -> str:
-    """Restore the cluster on any node, and return that."""
+    """Restore the cluster on a random node, and return the node's name."""
     cluster = step.world.cluster
     node = cluster.place(step.pick(list(cluster.nodes)))
-    step.tell(f"restores the cluster on {node.name}")
-    where = ("--data", cluster.data(node.name), "--name", node.name, "--listen", node.listen, "--certs", cluster.plan.certs)
-    done = cluster.keelfs("backup", "restore", cluster.store, *where, *options, check=False)
-    # Trash and snapshots may have been freed since. The checks after this step find any loss that stays.
-    lacks_old_data = "--until" in options and done.returncode == ExitCode.PARTIAL and _lacks_only_data(done.stderr)
-    assert not done.returncode or lacks_old_data, f"exit {done.returncode}\n{done.stdout}{done.stderr}"
+    step.log(f"restores the cluster on {node.name}")
+    node_options = (
+        "--data",
+        cluster.data(node.name),
+        "--name",
+        node.name,
+        "--listen",
+        node.listen,
+        "--certs",
+        cluster.plan.certs,
+    )
+    process = cluster.keelfs("backup", "restore", cluster.store, *node_options, *options, check=False)
+    # Trash and snapshots may have been freed since then. The checks after this step detect any permanent loss.
+    lacks_old_data = "--until" in options and process.returncode == ExitCode.PARTIAL and _lacks_only_data(process.stderr)
+    assert not process.returncode or lacks_old_data, f"exit {process.returncode}\n{process.stdout}{process.stderr}"
     return node.name
 
 
@@ -168,22 +180,24 @@ def _surviving_writers(step: Step, paths: list[PurePath]) -> Iterator[None]:
             assert errno_of(os.write, fd, b"late") == errno.EIO, f"a writer of {path} goes on after the state has gone back"
 
 
-def _lacks_only_data(said: str) -> bool:
-    problems = said.partition("start it with:")[2].splitlines()[1:]
+def _lacks_only_data(stderr: str) -> bool:
+    problems = stderr.partition("start it with:")[2].splitlines()[1:]
     return bool(problems) and all("the store lacks data" in problem for problem in problems)
 
 
 def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
-    """Lose changes that the backups have. `mark` notes the present state, and returns what takes the cluster back to it.
+    """Roll the cluster back to an earlier state, losing changes that are already in the backups.
 
-    Going back promises no data that was deleted meanwhile, so each volume gets a backup first. The lost changes must stay
-    listed: as the backups that were made among them, and as one of each volume for their end."""
+    `mark` records the current state, and returns a function that rolls back to it. A rollback does not guarantee data that was
+    deleted in the meantime, so each volume is backed up first. The lost changes must stay listed: both the backups that were
+    made among them, and one backup per volume with its final state.
+    """
     world, model = step.world, step.model
     places = [next(area for area in AREAS if volume_of(area) == volume) / f"new{step.number}" for volume in VOLUMES]
 
     def write(*names: str) -> None:
         for file in (place / name for place in places for name in names):
-            step.call(files.replace, file, step.data(step.chance.randint(*SIZES[2:4])), user=ROOT)
+            step.call(files.replace, file, step.data(step.rng.randint(*SIZES[2:4])), user=ROOT)
         world.sync(MOUNTS)
 
     world.close_files(model.open_files)
@@ -193,22 +207,22 @@ def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
     write("kept", "rewritten")
     for volume in VOLUMES:
         _back_up(step, volume)
-    trees, come_back = {place: model.tree(place) for place in places}, mark()
+    trees, roll_back = {place: model.tree(place) for place in places}, mark()
     write("rewritten", "lost")
     _back_up(step, step.pick(list(VOLUMES)))
     write("lost", "last")
-    ends = {volume: model.tree(top) for volume, top in VOLUMES.items()}
+    final_trees = {volume: model.tree(top) for volume, top in VOLUMES.items()}
     with _surviving_writers(step, [place / "rewritten" for place in places]):
         world.await_archive()
         before = set(world.listed.archive.volumes()[1])
-        come_back()
+        roll_back()
     for place, tree in trees.items():
         shutil.rmtree(model.top / place)
         build(tree, model.top / place)
     added = world.listed.archive.describe(set(world.listed.archive.volumes()[1]) - before)
-    found = sorted((one.volume, one.name) for one in added if one.ends_timeline)
-    assert [volume for volume, _ in found] == sorted(VOLUMES), f"the lost changes are listed as {found}"
-    model.backups += [Backup(name, volume, ends[volume]) for volume, name in found]
+    final_backups = sorted((backup.volume, backup.name) for backup in added if backup.ends_timeline)
+    assert [volume for volume, _ in final_backups] == sorted(VOLUMES), f"the lost changes are listed as {final_backups}"
+    model.backups += [Backup(name, volume, final_trees[volume]) for volume, name in final_backups]
     checks.compare_warm_mounts(step)
     _compare_copy(step, step.pick(model.backups[-len(VOLUMES) - 1 :]))
 

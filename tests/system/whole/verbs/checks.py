@@ -18,13 +18,13 @@ from tests.system.whole.world import FAR, MOUNTS, RECOVERY_S
 
 @verb(Kind.FILES, weight=25)
 def compare_entry(step: Step) -> None:
-    step.tell(str(place := step.entry()))
+    step.log(str(place := step.entry()))
     step.compare(place)
 
 
 @verb(Kind.FILES, weight=5)
 def compare_area(step: Step) -> None:
-    step.tell(str(area := step.pick(AREAS)))
+    step.log(str(area := step.pick(AREAS)))
     step.compare(area)
     step.world.submounts[step.mount].check()
 
@@ -32,13 +32,13 @@ def compare_area(step: Step) -> None:
 @verb(Kind.FILES, weight=3)
 def compare_snapshot(step: Step) -> None:
     name, (directory, tree) = step.pick(list(step.model.snapshots.items()))
-    step.tell(name)
+    step.log(name)
     require_equal(step.top / directory / ".snapshots" / name, tree)
 
 
 @verb(Kind.ALONE, weight=1)
 def compare_warm_mounts(step: Step) -> None:
-    step.tell("with their open files and submounts; the logs")
+    step.log("with their open files and submounts; the logs")
     for file in step.model.open_files:
         compare_open_file(step.world, file)
     for mount in MOUNTS:
@@ -49,15 +49,15 @@ def compare_warm_mounts(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.7)
 def compare_fresh_mount(step: Step) -> None:
-    step.tell("from an empty cache")
+    step.log("from an empty cache")
     with step.world.fresh_mount() as top:
         compare_everything(step, top)
 
 
 @verb(Kind.ALONE, weight=0.7)
 def compare_mirror(step: Step) -> None:
-    """A mirror lags, so it only has to get there."""
-    step.tell("when it has caught up")
+    """Compare the mirror with the model. A mirror lags, so it only has to match eventually."""
+    step.log("when it has caught up")
     step.world.sync(MOUNTS)
     errors = []
 
@@ -98,15 +98,15 @@ def compare_everything(step: Step, top: Path) -> None:
     for place in VOLUMES.values():
         step.compare(place, top)
     for directory in (*VOLUMES.values(), *AREAS):
-        wanted = {name: one.tree for name, one in step.model.snapshots.items() if one.directory == directory}
-        found = _snapshots_in(top / directory)
-        assert found == wanted.keys(), f"{top / directory} has the snapshots {sorted(found)}, not {sorted(wanted)}"
-        for name, tree in wanted.items():
+        expected = {name: snapshot.tree for name, snapshot in step.model.snapshots.items() if snapshot.directory == directory}
+        actual = _snapshots_in(top / directory)
+        assert actual == expected.keys(), f"{top / directory} has the snapshots {sorted(actual)}, not {sorted(expected)}"
+        for name, tree in expected.items():
             require_equal(top / directory / ".snapshots" / name, tree)
 
 
 def _snapshots_in(directory: Path) -> set[str]:
-    """As a user sees them: without those of backups."""
+    """List a directory's snapshots as a plain user, who does not see the snapshots of backups."""
     with acting_as(USER), contextlib.suppress(FileNotFoundError):
         return set(os.listdir(directory / ".snapshots"))
     return set()

@@ -28,7 +28,7 @@ def _set_policy(step: Step, directory: Place, text: str) -> None:
 def _run_pass(step: Step, directory: Place, name: str) -> int:
     """Run the policies, and return the bytes that they have moved to the class `name`."""
     passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
-    moved: int = sum(one["last_pass"]["moved_bytes"] for one in passes)
+    moved: int = sum(policy["last_pass"]["moved_bytes"] for policy in passes)
     step.model.tally["bytes moved to"][name] += moved
     return moved
 
@@ -49,7 +49,10 @@ def recall_all(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=2, needs_bucket=True)
 def archive_and_recall(step: Step) -> None:
-    """Archive a new file, because the model does not know which others share objects. Something happens before its recall."""
+    """Archive a file, run a gc, a move or a failover, and then recall the file.
+
+    The file is new, because the model does not know which existing files share objects.
+    """
     world, directory = step.world, step.new_name(_TOP)
     step.call(os.mkdir, directory, user=ROOT)
     step.call(files.replace, file := directory / "archived", step.data(SIZES[-1]), user=ROOT)

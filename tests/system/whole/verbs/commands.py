@@ -22,7 +22,7 @@ _SNAPSHOTS_MAX: Final = 5
 
 
 def _asks_mount(step: Step, target: object) -> bool:
-    """Whether a command goes through the mount: every second one with a path does."""
+    """Return whether a command goes through the mount, which it does in every second step unless `target` is a URL."""
     return step.number % 2 == 0 and not str(target).startswith("keel://")
 
 
@@ -34,7 +34,9 @@ def create_snapshot(step: Step) -> None:
     if len(step.model.snapshots) >= _SNAPSHOTS_MAX:
         delete_snapshot(step)
     directory, name = step.pick([*AREAS, *AREAS, *VOLUMES.values()]), f"s{step.number}"
-    step.command("snapshot", "create", at := step.target(directory), name, done="exists", asks_mount=_asks_mount(step, at))
+    step.command(
+        "snapshot", "create", location := step.target(directory), name, done="exists", asks_mount=_asks_mount(step, location)
+    )
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
@@ -64,15 +66,20 @@ def restore_to_new_name(step: Step) -> None:
 
 @verb(Kind.COMMAND, weight=2)
 def restore_in_place(step: Step) -> None:
-    """Which names stay hard links, and which open files keep their names, depends on what the restore must replace. The model
-    does not know that. So the verb first closes all files, and afterwards removes the names that had hard links.
-    The same goes for policies, which it removes first, and for ages, which it renews."""
-    name, (area, tree) = step.pick([(name, one) for name, one in step.model.snapshots.items() if one.directory in AREAS])
+    """Restore a snapshot over its area.
+
+    Which names stay hard links, and which open files keep their names, depends on what the restore must replace, and the model
+    does not know that. So the verb first closes all files, and afterwards removes the names that had hard links. For the same
+    reason, it removes the policies first and resets the ages afterwards.
+    """
+    name, (area, tree) = step.pick(
+        [(name, snapshot) for name, snapshot in step.model.snapshots.items() if snapshot.directory in AREAS]
+    )
     step.world.close_files(step.model.open_on(step.mount) if step.is_disturbed else step.model.open_files)
     if step.model.open_files:
         raise Skip  # their mount may be paused
     policies.remove_idle_policies(step, area)
-    step.command("snapshot", "restore", at := step.target(area), name, asks_mount=_asks_mount(step, at))
+    step.command("snapshot", "restore", location := step.target(area), name, asks_mount=_asks_mount(step, location))
     step.model.remove(area)
     build(tree, step.model.top / area)
     assert not (lines := differences(_without_links(scan(step.top / area)), _without_links(tree))), lines
@@ -101,7 +108,12 @@ def delete_snapshot(step: Step) -> None:
 def restore_from_trash(step: Step) -> None:
     place = step.pick(step.model.trashed)
     step.command(
-        "trash", "restore", at := step.target(place.parent), place.name, done="nothing", asks_mount=_asks_mount(step, at)
+        "trash",
+        "restore",
+        location := step.target(place.parent),
+        place.name,
+        done="nothing",
+        asks_mount=_asks_mount(step, location),
     )
     step.model.trashed.remove(place)
     (step.model.trash / place.name).rename(step.model.top / place)
@@ -110,7 +122,10 @@ def restore_from_trash(step: Step) -> None:
 
 @verb(Kind.COMMAND, weight=3)
 def remove_tree(step: Step) -> None:
-    """A tree in the trash keeps its hard links, which the model cannot show. So one that has any skips the trash."""
+    """Remove a tree with `keelfs file remove`.
+
+    A tree with hard links skips the trash, where it would keep its links, which the model cannot represent.
+    """
     directory = step.directory()
     has_links = any(entry.links > 1 for entry in step.model.tree(directory).values())
     options = ["--skip-trash"] if has_links or step.pick([True, False]) else []
@@ -118,15 +133,15 @@ def remove_tree(step: Step) -> None:
     step.model.remove(directory)
     for file in step.model.below(AREAS, is_file) if has_links else ():
         real, links = step.top / file, (step.model.top / file).stat().st_nlink
-        what = f"the leader to remove the other names of {file}"
-        wait_for(lambda real=real, links=links: real.stat().st_nlink == links, what, RECOVERY_S)
+        description = f"the leader to remove the other names of {file}"
+        wait_for(lambda real=real, links=links: real.stat().st_nlink == links, description, RECOVERY_S)
 
 
 @verb(Kind.ALONE, weight=1)
 def empty_trash(step: Step) -> None:
-    """Only then does the data of removed files leave the store."""
+    """Empty the trash of all volumes, so that the data of removed files is deleted from the store."""
     step.world.sync(MOUNTS)
-    step.tell("of all volumes")
+    step.log("of all volumes")
     for top in VOLUMES.values():
         for owner in (step.top / top / ".trash").glob("*/*"):
             for entry in owner.iterdir():
@@ -140,28 +155,30 @@ def empty_trash(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=3)
 def exceed_quota(step: Step) -> None:
-    """All mounts must show as much of a write as it has reported, and no more. Then the write is repeated with room."""
+    """Write past a quota, and check that all mounts show exactly the bytes that the write reported. Then lift the limit and
+    retry.
+    """
     file = step.file()
     area, old = step.world.url(area_of(file)), (step.model.top / file).read_bytes()
     if len(old) > SIZES[-1]:
         raise Skip
-    offset, data = step.chance.randint(0, len(old)), step.data(len(old) + SIZES[-2])
+    offset, data = step.rng.randint(0, len(old)), step.data(len(old) + SIZES[-2])
     step.compare(file)  # now the kernel has its pages
     step.world.sync(MOUNTS)
     used = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
     limit = used + step.pick([1, 8192, 100_000])
     step.command("quota", "set", area, "--bytes", f"{limit}B", "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_told=False)
-    step.tell(f"{len(data)} bytes at {offset} of {file}")
+    step.log(f"{len(data)} bytes at {offset} of {file}")
     try:
         written = files.write(step.top / file, data, offset)
     except OSError as error:
         assert error.errno == errno.EDQUOT, error  # noqa: PT017 - a short write is right too
         written = 0
-    wanted = old[:offset] + data[:written] + old[offset + written :]
+    expected = old[:offset] + data[:written] + old[offset + written :]
     for mount in MOUNTS:
-        found = (step.world.home / mount / file).read_bytes()
-        assert found == wanted, f"after a write of {written} bytes, the file on {mount} {difference(found, wanted)}"
-    now = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
-    assert now <= limit, f"{now} bytes are used, with a quota of {limit}"
+        actual = (step.world.home / mount / file).read_bytes()
+        assert actual == expected, f"after a write of {written} bytes, the file on {mount} {difference(actual, expected)}"
+    used_after = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
+    assert used_after <= limit, f"{used_after} bytes are used, with a quota of {limit}"
     step.command("quota", *step.pick([("unset", area), ("set", area, "--bytes", "100GiB")]))
     step.call(files.write, file, data, offset, user=ROOT)

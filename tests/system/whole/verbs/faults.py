@@ -15,20 +15,23 @@ from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import Step
 from tests.system.whole.world import GROUPS, HELD, PLAIN
 
-#: Shorter than an election takes, and longer than a lease lasts.
+#: The pauses range from shorter than an election to longer than a lease.
 _PAUSES_S: Final = (0.3, 2, 7)
 
 
 def _server(step: Step, *, leads: bool, group: int = 0) -> tuple[str, int]:
-    """A node and a Raft group."""
+    """Pick the leader or a follower of `group` (by default a random one), and return (node, group)."""
     group = group or step.pick(GROUPS)
-    step.tell(f"{'the leader' if leads else 'a follower'} of group {group}")
+    step.log(f"{'the leader' if leads else 'a follower'} of group {group}")
     leader = step.world.leaders()[group]
     return step.pick([node for node in step.world.cluster.nodes if (node == leader) == leads]), group
 
 
 def _kill_servers(step: Step, servers: Iterable[tuple[str, int]]) -> None:
-    """The server of the first group starts the others of its node again."""
+    """Kill the given (node, group) servers, and wait until the cluster has recovered.
+
+    Only servers of the first group are restarted here, because they restart the other servers of their node.
+    """
     world = step.world
     pids = {server: world.server_pid(*server) for server in servers}
     for pid in pids.values():
@@ -43,7 +46,7 @@ def _kill_servers(step: Step, servers: Iterable[tuple[str, int]]) -> None:
 
 def _pause(step: Step, pid: int) -> None:
     seconds = step.pick(_PAUSES_S)
-    step.tell(f"for {seconds} s")
+    step.log(f"for {seconds} s")
     os.kill(pid, signal.SIGSTOP)
     try:
         let_pass(seconds, "the pause")
@@ -59,7 +62,9 @@ def kill_leader(step: Step) -> None:
 
 def kill_leader_of(step: Step, group: int) -> None:
     _kill_servers(step, [_server(step, leads=True, group=group)])
-    step.model.ages.happened("a failover", *(volume for volume, at in step.model.groups.items() if at == group))
+    step.model.ages.happened(
+        "a failover", *(volume for volume, volume_group in step.model.groups.items() if volume_group == group)
+    )
 
 
 @verb(Kind.FAULT, weight=1)
@@ -69,7 +74,7 @@ def kill_follower(step: Step) -> None:
 
 @verb(Kind.FAULT, weight=1)
 def kill_node(step: Step) -> None:
-    """The servers of all its groups."""
+    """Kill the servers of all Raft groups on a leader's node."""
     node, _ = _server(step, leads=True)
     _kill_servers(step, [(node, group) for group in GROUPS])
 
@@ -82,14 +87,14 @@ def pause_leader(step: Step) -> None:
 
 @verb(Kind.FAULT, weight=1)
 def kill_mirror(step: Step) -> None:
-    step.tell("its first group")
+    step.log("its first group")
     step.world.mirror.server.kill()
     step.world.mirror.server.start()
 
 
 @verb(Kind.FAULT, weight=4)
 def kill_worker(step: Step) -> None:
-    step.tell(f"of {HELD}")
+    step.log(f"of {HELD}")
     step.world.held.crash()
 
 
@@ -102,9 +107,9 @@ def pause_idle_mount(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=1)
 def kill_mount(step: Step) -> None:
-    """The one without takeover, after a sync. The next one finds its disk cache."""
+    """Sync, kill and restart the mount without takeover. The new process reuses its disk cache."""
     world = step.world
-    step.tell(PLAIN)
+    step.log(PLAIN)
     world.sync([PLAIN])
     world.close_files(step.model.open_on(PLAIN))
     world.submounts[PLAIN].check()

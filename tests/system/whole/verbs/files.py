@@ -1,4 +1,4 @@
-"""What programs do, as root and as a plain user."""
+"""The file operations of programs, as root and as a plain user."""
 
 from __future__ import annotations
 
@@ -50,23 +50,23 @@ def utime(path: Path, time_ns: int) -> None:
 
 
 def unpack(path: Path, data: bytes, time_ns: int) -> None:
-    """As tar does."""
+    """Write a file and set its times, as tar does."""
     with opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
         os.write(fd, data)
         os.utime(fd, ns=(time_ns, time_ns))
 
 
 def _time(step: Step) -> int:
-    return step.chance.randrange(SET_TIMES_END_NS)
+    return step.rng.randrange(SET_TIMES_END_NS)
 
 
 def _offset(step: Step, file: Place) -> int:
-    """Mostly inside the file. A write beyond its end leaves a hole."""
-    return step.chance.randint(0, min((step.model.top / file).stat().st_size * 5 // 4 + 100, SIZES[-1]))
+    """Pick an offset, usually inside the file. A write beyond its end leaves a hole."""
+    return step.rng.randint(0, min((step.model.top / file).stat().st_size * 5 // 4 + 100, SIZES[-1]))
 
 
 def populate(step: Step) -> None:
-    """The first step of each run: a directory in each area, with files of all sizes."""
+    """Create a directory in each area, with files of all sizes. This is the first step of each run."""
     for area in AREAS:
         step.call(os.mkdir, area / "start", user=USER)
         for name, size in zip(NAMES, SIZES, strict=False):
@@ -83,10 +83,10 @@ def create(step: Step) -> None:
 
 @verb(Kind.FILES, weight=2)
 def create_many(step: Step) -> None:
-    """Enough to take a lease. The longer runs put small files into packs."""
+    """Create enough files to get a lease. With the larger counts, the files are stored in packs."""
     directory, size_max = step.parent(), step.pick(SIZES[1:3])
     for number in range(step.pick([8, 8, 30, 80])):
-        step.call(unpack, directory / f"many{number}", step.data(step.chance.randint(1, size_max)), _time(step), user=ROOT)
+        step.call(unpack, directory / f"many{number}", step.data(step.rng.randint(1, size_max)), _time(step), user=ROOT)
 
 
 @verb(Kind.FILES, weight=10)
@@ -156,10 +156,11 @@ def rename(step: Step) -> None:
 
 
 def move(step: Step, old: Place, new: Place, user: int | None = None) -> None:
-    """Rename an entry, and note that for policies."""
+    """Rename an entry, and record the move for the model of policies."""
     places, ages = (old, new), step.model.ages
     if step.mount == HELD or step.model.open_on(step.mount):
-        # The reference asks for a stat if another mount has moved a directory that is in use here, or was before a takeover.
+        # As the reference documents, a stat is needed if another mount has moved a directory that is in use here, or was in use
+        # before a takeover.
         for place in places:
             if (step.model.top / place).is_dir():
                 os.path.lexists(step.top / place)
@@ -191,14 +192,17 @@ def rmdir(step: Step) -> None:
 
 @verb(Kind.FILES, weight=8)
 def burst(step: Step) -> None:
-    """Without the model's calls in between, so that the mount sends them as runs. A new directory comes with a lease."""
+    """Make many changes without the model's calls in between, so that the mount sends them as runs.
+
+    They happen in a new directory, which comes with a lease.
+    """
 
     def fill_and_churn(directory: Path, *contents: bytes) -> None:
         bursts.fill(directory, contents[0])
         for data in contents[1:]:
             bursts.churn(directory, data)
 
-    contents = [step.data(step.chance.randint(1, step.pick(SIZES[:3]))) for _ in range(step.pick([2, 2, 5]))]
+    contents = [step.data(step.rng.randint(1, step.pick(SIZES[:3]))) for _ in range(step.pick([2, 2, 5]))]
     step.call(fill_and_churn, step.new_name(), *contents)
 
 
@@ -215,7 +219,7 @@ def remove_many(step: Step) -> None:
 
 @verb(Kind.FILES, weight=2)
 def put_into_trash(step: Step) -> None:
-    """Under a name that no other file has had, so that it is clear which one a restore brings back."""
+    """Remove a file under a unique name, so that it is clear which file a restore brings back."""
     file = step.file()
     if len(step.model.trashed) >= _TRASHED_MAX or (step.model.top / file).stat().st_nlink > 1:
         raise Skip
@@ -273,15 +277,15 @@ def _open_file(step: Step) -> OpenFile:
     if not step.model.open_on(step.mount):
         keep_open(step)
     file = step.pick(step.model.open_on(step.mount))
-    step.tell(f"the descriptor that was opened as {file.place}")
+    step.log(f"the descriptor that was opened as {file.place}")
     return file
 
 
 @verb(Kind.FILES, weight=6)
 def keep_open(step: Step) -> None:
-    """The oldest descriptor is closed to make room."""
+    """Open a file and keep it open. If the mount has too many open files, close the oldest."""
     place, flags = step.file(), os.O_RDWR | step.pick([0, 0, os.O_APPEND])
-    step.tell(f"{place} with flags {flags:#o}")
+    step.log(f"{place} with flags {flags:#o}")
     step.world.close_files(step.model.open_on(step.mount)[: 1 - _OPEN_FILES_MAX])
     real, modelled = (os.open(top / place, flags) for top in (step.top, step.model.top))
     step.model.open_files.append(OpenFile(place, step.mount, real, modelled))
@@ -295,14 +299,14 @@ def read_open_file(step: Step) -> None:
 @verb(Kind.FILES, weight=15)
 def write_open_file(step: Step) -> None:
     file, data, offset = _open_file(step), step.data(), step.size()
-    step.tell(f"{len(data)} bytes at {offset}")
+    step.log(f"{len(data)} bytes at {offset}")
     file.is_dirty = True
     assert os.pwrite(file.real, data, offset) == os.pwrite(file.modelled, data, offset)
 
 
 @verb(Kind.ALONE, weight=12)
 def write_while_read_elsewhere(step: Step) -> None:
-    """The other mount has just cached the file, and must show the change through its open descriptor."""
+    """Write a file that the other mount has just cached, and check that its open descriptor shows the change."""
     place, [other] = step.file(), set(MOUNTS) - {step.mount}
     with opened(step.world.home / other / place, os.O_RDONLY) as real, opened(step.model.top / place, os.O_RDONLY) as modelled:
         reader = OpenFile(place, other, real, modelled)
@@ -312,18 +316,21 @@ def write_while_read_elsewhere(step: Step) -> None:
 
 
 def compare_open_file(world: World, file: OpenFile) -> None:
-    """The guarantees have one exception: on a mount that has lost the right to cache, a descriptor shows a change late."""
-    wrong = _difference_of(file)
-    if wrong and not world.may_cache(file.mount):
-        wait_for(lambda: not _difference_of(file), f"the end of this: {wrong}")
+    """Check that an open descriptor shows the same contents as the model.
+
+    The guarantees have one exception: on a mount that has lost the right to cache, a descriptor shows a change late.
+    """
+    mismatch = _difference_of(file)
+    if mismatch and not world.may_cache(file.mount):
+        wait_for(lambda: not _difference_of(file), f"the end of this: {mismatch}")
     else:
-        assert not wrong, wrong
+        assert not mismatch, mismatch
 
 
 def _difference_of(file: OpenFile) -> str:
     size = os.fstat(file.modelled).st_size
-    found, wanted = (os.pread(fd, size + 1, 0) for fd in (file.real, file.modelled))
-    what = f"the descriptor of {file.place} on {file.mount}"
-    if found != wanted:
-        return f"{what} {difference(found, wanted)}"
-    return "" if os.fstat(file.real).st_size == size else f"{what} has another size than {size}"
+    actual, expected = (os.pread(fd, size + 1, 0) for fd in (file.real, file.modelled))
+    subject = f"the descriptor of {file.place} on {file.mount}"
+    if actual != expected:
+        return f"{subject} {difference(actual, expected)}"
+    return "" if os.fstat(file.real).st_size == size else f"{subject} has another size than {size}"

@@ -1,4 +1,4 @@
-"""What a program does through the Meta service, at any node and during faults. The mount must show each change at once."""
+"""Changes through the Meta service, at any node and during faults. The mount must show each change immediately."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ def change_attributes_by_grpc(step: Step) -> None:
 
 
 def _set_user_xattr(step: Step) -> None:
-    """Not a trusted one: the model's plain user keeps CAP_SYS_ADMIN, which no caller of the service but root has."""
+    """Set an extended attribute in the `user.` namespace.
+
+    With `trusted.` the results would differ: the model's plain user keeps CAP_SYS_ADMIN, which the service gives only to root.
+    """
     step.call(os.setxattr, step.file_or_directory(), "user.one", step.data(40))
 
 
@@ -41,12 +44,12 @@ def _through_grpc(step: Step, *verbs: Callable[[Step], None]) -> None:
         places = [argument for argument in arguments if isinstance(argument, Place)]
         areas.update(map(area_of, places))
         volume, addresses = volume_of(places[0]), step.world.cluster.plan.admin_addresses
-        with closing(GrpcClient(step.chance.sample(addresses, len(addresses)), volume)) as client:
+        with closing(GrpcClient(step.rng.sample(addresses, len(addresses)), volume)) as client:
             system = GrpcOs(client, step.top / VOLUMES[volume], api.Caller(uid=user, gid=user, groups=os.getgroups()))
             return getattr(system, act.__name__)(*with_paths(step.top, arguments))
 
     step.call_for_real = call
-    for act in step.chance.sample(verbs, _CALLS_PER_STEP):
+    for act in step.rng.sample(verbs, _CALLS_PER_STEP):
         act(step)
     for area in areas:
         step.compare(area)

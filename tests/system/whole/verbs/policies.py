@@ -1,6 +1,7 @@
-"""Policies, the clocks that they go by, and the reports that share their selection.
+"""Policies, the clocks that they depend on, and the reports that select files in the same way.
 
-The leader starts passes when it likes, so a policy that removes anything exists only within one step. Idle ones stay.
+The leader may start a pass at any time, so a policy that removes anything exists only within one step. Idle policies, which
+remove nothing, stay in place.
 """
 
 from __future__ import annotations
@@ -36,18 +37,20 @@ _JUMP_NS: Final = 30 * DAY_NS
 
 
 def checkpoint_name(step: Step, directory: Place) -> Place:
-    """The letter tells two series apart."""
+    """Return a new checkpoint path in `directory`. The letter in its name selects one of two series."""
     return directory / f"ckpt-{step.pick('xxxxxy')}-{next(step.model.arrivals)}"
 
 
 def _checkpoints(model: Model, directory: Place) -> list[Place]:
-    """List the checkpoints, the deepest first, because a change of their names gives their directory a new mtime."""
-    found = (one for one in expiry.entries(model, directory) if one.match(CHECKPOINTS))
-    return sorted(found, key=lambda one: (-len(one.parts), expiry.arrival(one)))
+    """List the checkpoints, the deepest first, because renaming a checkpoint changes its directory's mtime."""
+    checkpoints = (place for place in expiry.entries(model, directory) if place.match(CHECKPOINTS))
+    return sorted(checkpoints, key=lambda place: (-len(place.parts), expiry.arrival(place)))
 
 
 def move_in(step: Step, old: Place, new: Place, user: int | None = None) -> None:
-    """Rename an entry so that it arrives last. A rename within a directory alone would keep its place in that order."""
+    """Rename an entry so that it is its directory's latest arrival. A plain rename within a directory would keep
+    the old order.
+    """
     files.move(step, old, new, user)
     if old.parent == new.parent and os.path.lexists(step.model.top / new):
         _move_out_and_back(step, new)
@@ -60,7 +63,7 @@ def _move_out_and_back(step: Step, place: Place) -> None:
 
 @verb(Kind.FILES, weight=6)
 def save_checkpoints(step: Step) -> None:
-    """Files and directories, of which some are empty. Older entries arrive too, by a rename or a link."""
+    """Create checkpoints as files and directories, some of them empty, or by renaming or linking older entries."""
     directory, owner = step.parent(), step.pick([ROOT, USER])
     for _ in range(step.pick([3, 6])):
         place, kind = checkpoint_name(step, directory), step.pick(["file", "tree"] * 3 + ["empty", "rename", "link"])
@@ -76,7 +79,7 @@ def save_checkpoints(step: Step) -> None:
 
 
 def _with_idle_policies(model: Model, directory: Place) -> dict[Place, str]:
-    return {one: text for one in expiry.entries(model, directory) if (text := model.ages.of(model.top / one).policy)}
+    return {place: text for place in expiry.entries(model, directory) if (text := model.ages.of(model.top / place).policy)}
 
 
 def _remove_policy(step: Step, directory: Place) -> None:
@@ -86,7 +89,7 @@ def _remove_policy(step: Step, directory: Place) -> None:
 
 @verb(Kind.COMMAND, weight=4)
 def set_idle_policy(step: Step) -> None:
-    """It removes nothing, but shields its directory from the policies above, wherever that moves."""
+    """Set a policy that removes nothing, but shields its directory from outer policies, wherever the directory moves."""
     directory, text = step.directory(), step.pick(_IDLE)
     if len(others := _with_idle_policies(step.model, VOLUMES[volume_of(directory)])) >= _IDLE_MAX:
         _remove_policy(step, step.pick(list(others)))
@@ -128,26 +131,29 @@ def _set_clocks(step: Step, skip_ns: int = 0, wrong_ns: int = 0) -> None:
 
 @verb(Kind.ALONE, weight=5)
 def skip_time(step: Step) -> None:
-    """It also skips the end of a day, so that the reads of the next step count until that has ended."""
-    step.tell(f"begins era {len(step.model.ages.eras)}")
+    """Advance the servers' clocks.
+
+    Near the end of a day, skip into the next day, so that the day does not change between a step's reads and its checks.
+    """
+    step.log(f"begins era {len(step.model.ages.eras)}")
     is_late = -step.model.ages.now_ns() % DAY_NS < 3 * SKIP_NS
     _set_clocks(step, SKIP_NS * (4 if is_late else 1))
 
 
 @verb(Kind.ALONE, weight=2)
 def expire_around_clock_jump(step: Step) -> None:
-    """The time of day is wrong by months while programs work. Policies run meanwhile, and after its correction."""
+    """Make the time of day wrong by months while programs work. Run policies before and after correcting it."""
     model, ages = step.model, step.model.ages
     wrong_ns = step.pick([1, 1, -1]) * _JUMP_NS * (1 + sum(bool(era.wrong_ns) for era in ages.eras))
     skip_time(step)
     _work(step)
-    step.tell(f"the clocks jump by {wrong_ns // DAY_NS} days")
+    step.log(f"the clocks jump by {wrong_ns // DAY_NS} days")
     _set_clocks(step, wrong_ns=wrong_ns)
     ages.happened("a clock jump", *VOLUMES)
     model.has_future_log |= wrong_ns > 0
     _work(step)
     step.pick([expire, expire, expire_after_failover])(step)
-    step.tell("the clocks are corrected")
+    step.log("the clocks are corrected")
     _set_clocks(step)
     expire(step)
     # The model does not know whether a restore keeps the time of a directory's move, so none may stay in the future.
@@ -157,8 +163,8 @@ def expire_around_clock_jump(step: Step) -> None:
 
 
 def _work(step: Step) -> None:
-    """Some file operations."""
-    for act in step.chance.choices([files.create, files.append, files.rename, files.link, files.chmod], k=10):
+    """Run ten random file operations."""
+    for act in step.rng.choices([files.create, files.append, files.rename, files.link, files.chmod], k=10):
         with contextlib.suppress(Skip):
             act(step)
 
@@ -167,31 +173,38 @@ def _work(step: Step) -> None:
 
 
 def _conditions(step: Step) -> Conditions:
-    further = {
+    filters = {
         "names": step.pick([("[a-d]",), ("many*", "?"), ("*e*",)]),
         "larger": step.pick([0, *SIZES[:2]]),
         "smaller": step.pick(SIZES[1:4]),
         "user": step.pick([ROOT, USER]),
         "group": step.pick([ROOT, USER]),
     }
-    chosen = step.chance.sample(list(further.items()), step.pick([0, 0, 1, 1, 2]))
+    chosen = step.rng.sample(list(filters.items()), step.pick([0, 0, 1, 1, 2]))
     return Conditions(step.pick(step.model.ages.after_skips()[-3:]), **dict(chosen))
 
 
 def _policies(step: Step) -> list[Policy]:
-    """One, or two that are nested. The inner one is in no checkpoint, where the order of their passes would matter."""
+    """Pick one policy, or two nested policies.
+
+    The inner policy is never inside a checkpoint, where the order of their passes would matter.
+    """
     model, outer = step.model, step.pick([*AREAS, *VOLUMES.values()])
-    inner = [one for one in expiry.entries(model, outer) if is_real_directory(model.top / one) and "ckpt-" not in str(one)]
+    inner = [
+        place for place in expiry.entries(model, outer) if is_real_directory(model.top / place) and "ckpt-" not in str(place)
+    ]
     policies = []
-    for directory in [outer, *step.chance.sample(inner, min(len(inner), step.pick([0, 1])))]:
+    for directory in [outer, *step.rng.sample(inner, min(len(inner), step.pick([0, 1])))]:
         keep = step.pick([0, 1, 1, 2])
-        policies.append(Policy(directory, None if keep and step.chance.random() < 0.25 else _conditions(step), keep))
+        policies.append(Policy(directory, None if keep and step.rng.random() < 0.25 else _conditions(step), keep))
     return policies
 
 
 def _save_again(step: Step, checkpoint: Place) -> None:
-    """Write all files of a checkpoint in place, and renew all its times. Remove the names of files that have others, because
-    a write to them would count for several checkpoints."""
+    """Write all files of a checkpoint in place, and update all its times.
+
+    Hard-linked files are unlinked instead, because a write to them would count for several checkpoints.
+    """
 
     def rewrite(path: Path) -> None:
         if is_regular(path) and path.stat().st_size:
@@ -212,30 +225,34 @@ def expire(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=1)
 def expire_after_failover(step: Step) -> None:
-    """The new leader has to know the policies, the clock's history, and the open files."""
+    """Run policies after a failover. The new leader must know the policies, the clock's history, and the open files."""
     enforce(step, _policies(step), fails_over=True)
 
 
 @verb(Kind.ALONE, weight=1.5)
 def expire_unread(step: Step) -> None:
-    """On new files, because the comparisons read all others. A mount that ends reports its reads at once."""
+    """Check that a rule with `unused=` removes only the files that were not read.
+
+    It uses new files, because the comparisons read all others. The reads use a temporary mount, which reports them as soon as
+    it is unmounted.
+    """
     world, directory = step.world, step.new_name()
-    ways = ["unread", "read", *step.chance.choices(["unread", "stat", "read", "snapshot", "link"], k=6)]
-    places = {directory / f"{way}{at}": way for at, way in enumerate(ways)}
+    accesses = ["unread", "read", *step.rng.choices(["unread", "stat", "read", "snapshot", "link"], k=6)]
+    places = {directory / f"{access}{number}": access for number, access in enumerate(accesses)}
     skip_time(step)
     step.call(os.mkdir, directory, user=ROOT)
-    for place, way in places.items():
+    for place, access in places.items():
         step.call(files.replace, place, step.data(), user=ROOT)
-        if way == "link":
+        if access == "link":
             step.call(os.link, place, place.with_suffix(".other"), user=ROOT)
     step.command("snapshot", "create", step.target(directory), "read")
     skip_time(step)
     with world.fresh_mount() as top:
-        for place, way in places.items():
-            if way == "stat":
+        for place, access in places.items():
+            if access == "stat":
                 (top / place).stat()
-            elif way != "unread":
-                (top / directory / (".snapshots/read" if way == "snapshot" else "") / place.name).read_bytes()
+            elif access != "unread":
+                (top / directory / (".snapshots/read" if access == "snapshot" else "") / place.name).read_bytes()
                 step.model.ages.note(step.model.top / place).is_read = True
     step.command("snapshot", "delete", step.target(directory), "read")
     if step.pick([True, False, False]):
@@ -248,26 +265,28 @@ def expire_unread(step: Step) -> None:
 def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
     """Set policies, run them, and remove them. Require that exactly the model's entries have gone to the trash."""
     model, outer = step.model, policies[0].directory
-    checkpoints = set(_checkpoints(model, outer) if any(one.keep for one in policies) else ())
+    checkpoints = set(_checkpoints(model, outer) if any(policy.keep for policy in policies) else ())
     for place in sorted((place for place in checkpoints if checkpoints.isdisjoint(place.parents)), key=expiry.saving_order):
         _save_again(step, place)
     verdicts, volume = expiry.verdicts(model, policies), volume_of(outer)
     due = {place: (step.top / place).lstat().st_ino for place, verdict in verdicts.items() if verdict in EXPIRING}
     step.world.sync([step.mount])
     for policy in reversed(policies):
-        step.tell(f"in era {len(model.ages.eras) - 1}: {policy}")
+        step.log(f"in era {len(model.ages.eras) - 1}: {policy}")
         step.command("policy", "set", step.target(policy.directory), *policy.words(model.ages), "--yes", is_told=False)
     if fails_over:
         faults.kill_leader_of(step, model.groups[volume])
-    step.tell(f"must expire: {' '.join(map(str, due))}")
+    step.log(f"must expire: {' '.join(map(str, due))}")
     _run_passes(step, outer, list(due))
     for policy in policies:
         _remove_policy(step, policy.directory)
-    lost = {str(one): why for one, why in verdicts.items() if one not in due and not os.path.lexists(step.top / one)}
+    lost = {
+        str(place): verdict for place, verdict in verdicts.items() if place not in due and not os.path.lexists(step.top / place)
+    }
     assert not lost, f"these have expired, but had a reason to stay: {lost}"
     _count(step, verdicts)
-    trash = {int(one.name.split("-")[1]): one for one in (step.top / VOLUMES[volume] / ".trash").glob("*/*/*")}
-    for place, ino in reversed(due.items()):  # a part of a checkpoint is an entry of its own only if its owner has a quota
+    trash = {int(path.name.split("-")[1]): path for path in (step.top / VOLUMES[volume] / ".trash").glob("*/*/*")}
+    for place, ino in reversed(due.items()):  # a checkpoint's part has its own trash entry only if its owner has a quota
         if place.parent in due and due[place.parent] in trash:
             trash.setdefault(ino, trash[due[place.parent]] / place.name)
     for place, ino in due.items():
@@ -286,34 +305,41 @@ def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> 
 
 
 def _run_passes(step: Step, directory: Place, due: list[Place]) -> None:
-    """One pass must do, unless it says that it has skipped entries: the leader hears late that a file was closed."""
+    """Run passes until all `due` entries have expired.
 
-    left, passes = list(map(str, due)), []
+    One pass must suffice, unless it reports skipped entries, which happens when the leader learns late that a file was closed.
+    """
+
+    remaining, passes = list(map(str, due)), []
 
     def have_expired() -> bool:
-        nonlocal left, passes
+        nonlocal remaining, passes
         passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
-        left = [str(place) for place in due if os.path.lexists(step.top / place)]
-        assert not left or any(one["last_pass"]["skipped"] for one in passes), "the pass has skipped nothing"
-        return not left
+        remaining = [str(place) for place in due if os.path.lexists(step.top / place)]
+        assert not remaining or any(policy["last_pass"]["skipped"] for policy in passes), "the pass has skipped nothing"
+        return not remaining
 
     try:
         wait_for(have_expired, "a pass that skips none of the due entries", RECOVERY_S, every_s=0.5)
     except AssertionError as error:
-        raise AssertionError(f"{error}; these have not expired: {left}; {passes}") from error
+        raise AssertionError(f"{error}; these have not expired: {remaining}; {passes}") from error
 
 
 def _count(step: Step, verdicts: dict[Place, str]) -> None:
     """Add the files to the run's summary."""
     model, ages, tally = step.model, step.model.ages, step.model.tally
-    in_snapshots = {one.directory / name for one in model.snapshots.values() for name in one.tree}
+    in_snapshots = {snapshot.directory / name for snapshot in model.snapshots.values() for name in snapshot.tree}
     for place, verdict in verdicts.items():
         if is_real_directory(path := model.top / place):
             continue
         tally["expired by" if verdict in EXPIRING else "stayed"][verdict] += 1
         if verdict in EXPIRING:
-            events = {event for one in (place, *place.parents) for event in ages.of(model.top / one).events}
-            events |= {name for (at, name), ns in ages.events.items() if at == volume_of(place) and ns > ages.ctime_ns(path)}
+            events = {event for ancestor in (place, *place.parents) for event in ages.of(model.top / ancestor).events}
+            events |= {
+                name
+                for (volume, name), time_ns in ages.events.items()
+                if volume == volume_of(place) and time_ns > ages.ctime_ns(path)
+            }
             states = {
                 "hard links": path.lstat().st_nlink > 1,
                 "a snapshot": place in in_snapshots,
@@ -328,59 +354,66 @@ def _count(step: Step, verdicts: dict[Place, str]) -> None:
 
 
 def _files(model: Model, directory: Place) -> list[Place]:
-    return [one for one in expiry.entries(model, directory) if not is_real_directory(model.top / one)]
+    return [place for place in expiry.entries(model, directory) if not is_real_directory(model.top / place)]
 
 
-def _compare_find(step: Step, directory: Place, wanted: Conditions) -> None:
-    """Unlike a policy, `keelfs find` believes the times of files. The model cannot judge those from a clock that was behind:
-    it does not know whether a clone or a restore has moved a directory above them."""
+def _compare_find(step: Step, directory: Place, conditions: Conditions) -> None:
+    """Compare the output of `keelfs find` with the model.
+
+    Unlike a policy, `keelfs find` trusts the timestamps of files. The model cannot judge files that changed while the clock was
+    behind, because it does not know whether a clone or a restore has moved a directory above them.
+    """
     model, ages = step.model, step.model.ages
-    step.tell(f"find in {directory}: {wanted}")
-    options = [f"--{word}" for word in wanted.words(ages)]
+    step.log(f"find in {directory}: {conditions}")
+    options = [f"--{word}" for word in conditions.words(ages)]
     lines = step.command("find", step.top / directory, *options, "--json", is_told=False).splitlines()
-    found = Counter((one["path"], one["size"]) for one in map(json.loads, lines))
-    right = Counter(
+    actual = Counter((row["path"], row["size"]) for row in map(json.loads, lines))
+    expected = Counter(
         (str(step.top / file), (model.top / file).lstat().st_size)
         for file in _files(model, directory)
-        if wanted.select(model.top / file)
-        and all((ages.eras[era].wrong_ns, era) < (0, wanted.before) for era in expiry.eras_of(model, file))
-        and not (wanted.unused and ages.of(model.top / file).is_read)
+        if conditions.select(model.top / file)
+        and all((ages.eras[era].wrong_ns, era) < (0, conditions.before) for era in expiry.eras_of(model, file))
+        and not (conditions.unused and ages.of(model.top / file).is_read)
     )
     for file in _files(model, directory):
         if ages.eras[expiry.eras_of(model, file)[0]].wrong_ns < 0:
             key = str(step.top / file), (model.top / file).lstat().st_size
-            right[key] = min(right[key], found[key])
-    assert found == right, f"find lists {list(found - right)} too, and lacks {list(right - found)}"
-    model.tally["compared in"]["find"] += right.total()
+            expected[key] = min(expected[key], actual[key])
+    assert actual == expected, f"find lists {list(actual - expected)} too, and lacks {list(expected - actual)}"
+    model.tally["compared in"]["find"] += expected.total()
 
 
 def _compare_usage(step: Step, area: Place) -> None:
-    """File systems allocate differently, so the model gives only limits for the bytes."""
+    """Compare `keelfs usage` with the model, which gives only bounds for the bytes, because file systems allocate
+    differently.
+    """
     model, (by, key) = step.model, step.pick([("user", "st_uid"), ("group", "st_gid")])
-    inodes = {(model.top / one).lstat().st_ino: model.top / one for one in (area, *model.below([area]))}
-    counts, least, most = Counter[int](), Counter[int](), Counter[int]()
+    inodes = {(model.top / place).lstat().st_ino: model.top / place for place in (area, *model.below([area]))}
+    counts, min_bytes, max_bytes = Counter[int](), Counter[int](), Counter[int]()
     for path in inodes.values():
         owner, data = getattr(path.lstat(), key), path.read_bytes() if is_regular(path) else b""
         counts[owner] += not path.is_dir()
-        least[owner] += len(data) - data.count(0)
-        has_more = path.is_symlink() or bool(os.listxattr(path))
-        most[owner] += (math.ceil(len(data) / 4096) + has_more) * 4096
+        min_bytes[owner] += len(data) - data.count(0)
+        has_extra_block = path.is_symlink() or bool(os.listxattr(path))
+        max_bytes[owner] += (math.ceil(len(data) / 4096) + has_extra_block) * 4096
     rows = json.loads(step.command("usage", step.target(area), "--by", by, "--json"))["rows"]
     assert Counter({row["id"]: row["files"] for row in rows}) == counts, f"usage has {rows}, and the model {counts} files"
-    assert all(least[row["id"]] <= row["bytes"] <= most[row["id"]] for row in rows), f"usage has {rows}, not {least} to {most}"
+    assert all(min_bytes[row["id"]] <= row["bytes"] <= max_bytes[row["id"]] for row in rows), (
+        f"usage has {rows}, not {min_bytes} to {max_bytes}"
+    )
     model.tally["compared in"]["usage"] += counts.total()
 
 
 @verb(Kind.COMMAND, weight=4)
 def compare_reports(step: Step) -> None:
-    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`. The servers first get all changes of the mounts."""
+    """Compare `keelfs find`, `keelfs usage` and `keelfs policy list` with the model, after syncing the mounts."""
     step.world.sync([] if step.is_disturbed else MOUNTS)  # a round with a fault begins with a sync
     area = step.pick(AREAS)
     _compare_find(step, area, _conditions(step))
     _compare_usage(step, area)
-    listed = json.loads(step.command("policy", "list", step.target(area), "--json"))
-    found = {VOLUMES[volume_of(area)] / one["path"].lstrip("/"): one["policy"] for one in listed}
-    assert found == (wanted := _with_idle_policies(step.model, area)), f"the policies are {found}, not {wanted}"
+    rows = json.loads(step.command("policy", "list", step.target(area), "--json"))
+    actual = {VOLUMES[volume_of(area)] / row["path"].lstrip("/"): row["policy"] for row in rows}
+    assert actual == (expected := _with_idle_policies(step.model, area)), f"the policies are {actual}, not {expected}"
 
 
 #: The verbs that take too long for `make test`.

@@ -10,17 +10,20 @@ from tests.system.whole.step import Step
 from tests.system.whole.verbs import faults
 from tests.system.whole.world import MOUNTS
 
-#: An earlier step may have forbidden leases, so a flood does not insist on a rotation. The run's summary counts them.
-_PATIENCE_S: Final = 12.0
+#: How long to wait for a rotation. An earlier step may have disabled leases, so none is required; the summary counts them.
+_ROTATION_TIMEOUT_S: Final = 12.0
 
 
 @verb(Kind.ALONE, weight=0.5)
 def flood_directory(step: Step) -> None:
-    """How many files it makes depends on the machine. So they lie outside the areas, and the model never has them."""
+    """Flood a new directory from both mounts.
+
+    The number of files depends on the machine's speed, so the directory is outside the areas and never in the model.
+    """
     world, name = step.world, f"flood{step.number}"
-    step.tell(name)
+    step.log(name)
     with (flood := Flood(world.cluster, name, [world.home / mount / name for mount in MOUNTS])).running():
-        step.model.tally["floods"]["with a rotation" if flood.rotates(_PATIENCE_S) else "without a rotation"] += 1
+        step.model.tally["floods"]["with a rotation" if flood.rotates(_ROTATION_TIMEOUT_S) else "without a rotation"] += 1
         if step.pick([True, False]):
             faults.kill_worker(step)
     world.sync(MOUNTS)

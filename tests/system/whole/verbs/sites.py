@@ -21,29 +21,32 @@ from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 @verb(Kind.ALONE, weight=0.4)
 def switch_over_and_back(step: Step) -> None:
-    """The mounts stay, with their open files and journals. After each switchover, either site alone must have everything."""
+    """Switch over to the mirror and back, while the mounts keep their open files and journals.
+
+    After each switchover, either site alone must have everything.
+    """
     world = step.world
     world.forget_backups()
     follower = min(world.cluster.nodes.keys() - world.leaders().values())
     proxied = world.cluster.mount("proxied", "--prefer-node", world.cluster.place(follower).listen)
     for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
-        area, limit = step.pick(AREAS), step.chance.randint(100, 999) << 30
-        step.command("quota", "set", _at(old, step, world.url(area)), "--bytes", f"{limit}B", is_told=False)
+        area, limit = step.pick(AREAS), step.rng.randint(100, 999) << 30
+        step.command("quota", "set", _url_at(old, step, world.url(area)), "--bytes", f"{limit}B", is_told=False)
         _work(step)
         _switch(step, old, new)
         os.utime(proxied)  # a mirror has no proxies, so this mount has to find the leader
         _work(step)
-        world.close_files(step.model.open_files)  # the sessions may expire while their site is away
+        world.close_files(step.model.open_files)  # the sessions may expire while their site is down
         world.sync(MOUNTS)
         await_copy(new, old)
         quotas = []
         for site, lost in ((old, new), (new, old)):
-            step.tell(f"the {'owner' if site is new else 'mirror'} alone")
+            step.log(f"the {'owner' if site is new else 'mirror'} alone")
             with without(lost):
                 checks.compare_everything(step, world.cluster.mount("alone", "--consistency", "local", url=site.url))
                 world.cluster.unmount("alone")
                 quotas.append(
-                    json.loads(step.command("quota", "get", _at(site, step, world.url(area)), "--json", is_told=False))
+                    json.loads(step.command("quota", "get", _url_at(site, step, world.url(area)), "--json", is_told=False))
                 )
             await_copy(new, old)
         assert quotas[0]["bytes_used"] == quotas[1]["bytes_used"], quotas
@@ -54,23 +57,21 @@ def switch_over_and_back(step: Step) -> None:
     world.await_archive()
 
 
-def _at(site: Cluster, step: Step, url: str) -> str:
+def _url_at(site: Cluster, step: Step, url: str) -> str:
     return url.replace(step.world.cluster.address, site.address)
 
 
 def _work(step: Step) -> None:
     for area in AREAS:
-        step.call(files.replace, area / f"new{step.number}", step.data(step.chance.randint(*SIZES[1:4:2])), user=ROOT)
+        step.call(files.replace, area / f"new{step.number}", step.data(step.rng.randint(*SIZES[1:4:2])), user=ROOT)
     with contextlib.suppress(Skip):
         files.set_acl(step)
 
 
 def _switch(step: Step, old: Cluster, new: Cluster) -> None:
-    """Run the command until it succeeds. A leader of either site may die as soon as the first Raft group is handed over."""
+    """Retry the switchover until it succeeds. The leader of either site may be killed once the first Raft group hands over."""
     victim = step.pick([None, old, new])
-    step.tell(
-        "switches over" + {old: ", and kills the source's leader", new: ", and kills the mirror's leader"}.get(victim, "")
-    )
+    step.log("switches over" + {old: ", and kills the source's leader", new: ", and kills the mirror's leader"}.get(victim, ""))
 
     def has_begun() -> bool:
         with contextlib.suppress(ClientError), old.admin() as client:

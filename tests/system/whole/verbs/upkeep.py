@@ -39,8 +39,8 @@ def rotate_key(step: Step) -> None:
     url, rewrites = _some_volume(step), step.model.new_data_keys < _NEW_DATA_KEYS_MAX and step.pick([True, False])
     step.model.new_data_keys += rewrites
     step.command("volume", "key", "create", "--add", step.world.key_file)
-    said = step.command("volume", "key", "rotate", url, *["--reencrypt"] * rewrites, done="already")
-    for pid in re.findall(r"process (\d+) rewrites", said):
+    output = step.command("volume", "key", "rotate", url, *["--reencrypt"] * rewrites, done="already")
+    for pid in re.findall(r"process (\d+) rewrites", output):
         wait_for(lambda pid=pid: not Path(f"/proc/{pid}/cwd").exists(), "the data to be rewritten", RECOVERY_S, every_s=0.1)
 
 

@@ -1,4 +1,4 @@
-"""The rules of `keelfs doctor` with constructed facts, and its reference."""
+"""The rules of `keelfs doctor`, tested with constructed facts, and its reference page."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def health(*silent: str, leader: str = "n1", backups: GroupBackups | None = None
 
 
 def backed_up(interval_s: int = 3600, **status: object) -> f.HealthFacts:
-    told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
-    return health(backups=GroupBackups(told, (VolumeBackup(volume="v", interval_s=interval_s),), NOW))
+    backup_status = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
+    return health(backups=GroupBackups(backup_status, (VolumeBackup(volume="v", interval_s=interval_s),), NOW))
 
 
 def mirror(**status: object) -> f.HealthFacts:
@@ -67,7 +67,8 @@ HEALTHY = (
     *(f.StoreFacts("write", 0.05), f.StoreClock(0.9, 0.5), f.StorePolicies(()), f.UserMounts(True, "", False, False)),
 )
 
-#: A fact, and what the only finding that is not ok must have: check, status, and a part of its text or advice.
+#: Each case has a fact, and describes the single non-ok finding that it must cause: check, status, and part of its text or
+#: advice.
 CASES = (
     (f.Kernel("4.19.0-27-amd64"), "kernel", "problem", "Linux 5.4"),
     (f.Fuse(error="modprobe fuse"), "fuse", "problem", "modprobe fuse"),
@@ -145,40 +146,42 @@ CASES = (
 )
 
 
-def judged(*found: object) -> dict:
-    return checks.describe(checks.judge([f.Observation(type(fact), "it", fact) for fact in found]))
+def doctor_report(*facts: object) -> dict:
+    return checks.describe(checks.judge([f.Observation(type(fact), "it", fact) for fact in facts]))
 
 
 def test_every_check_accepts_healthy_facts():
-    document = judged(*HEALTHY)
-    assert [one for one in document["findings"] if one["status"] != "ok"] == []
-    assert {one["check"] for one in document["findings"]} == {check.name for check in checks.CHECKS}
+    document = doctor_report(*HEALTHY)
+    assert [finding for finding in document["findings"] if finding["status"] != "ok"] == []
+    assert {finding["check"] for finding in document["findings"]} == {check.name for check in checks.CHECKS}
     assert (document["status"], document["exit_code"]) == ("ok", 0)
 
 
 @pytest.mark.parametrize(("fact", "check", "status", "words"), CASES, ids=[f"{case[1]}-{case[2]}" for case in CASES])
-def test_a_rule_says_what_is_wrong_and_what_to_change(fact, check, status, words):
-    document = judged(fact)
-    [found] = [one for one in document["findings"] if one["status"] != "ok"]
-    assert (found["check"], found["status"]) == (check, status)
-    assert words in f"{found['text']} {found['advice']}"
-    assert found["advice"] or status == "skipped"
+def test_each_rule_reports_its_problem_with_advice(fact, check, status, words):
+    document = doctor_report(fact)
+    [reported] = [finding for finding in document["findings"] if finding["status"] != "ok"]
+    assert (reported["check"], reported["status"]) == (check, status)
+    assert words in f"{reported['text']} {reported['advice']}"
+    assert reported["advice"] or status == "skipped"
     assert document["exit_code"] == (3 if status == "problem" else 0)
 
 
-def test_exit_codes_are_those_of_health():
-    assert judged(health("n3"))["exit_code"] == 3
-    assert judged(health("n2", "n3", leader=""))["exit_code"] == 11
+def test_doctor_exits_with_the_code_of_the_health_verdict():
+    assert doctor_report(health("n3"))["exit_code"] == 3
+    assert doctor_report(health("n2", "n3", leader=""))["exit_code"] == 11
 
 
 def test_a_missing_fact_is_reported_once():
     for unknown, status, code in ((f.Unknown("why"), "skipped", 0), (f.Unknown("why", failed=True), "problem", 3)):
         document = checks.describe(checks.judge([f.Observation(f.StoreFacts, "it", unknown)]))
-        assert [(one["check"], one["status"], one["text"]) for one in document["findings"]] == [("store", status, "why")]
+        assert [(finding["check"], finding["status"], finding["text"]) for finding in document["findings"]] == [
+            ("store", status, "why")
+        ]
         assert document["exit_code"] == code
 
 
-def test_the_limit_of_descriptors_is_the_one_that_a_server_needs(tmp_path):
+def test_the_recommended_descriptor_limit_is_exactly_what_a_server_needs(tmp_path):
     config = ServerConfig(tmp_path, sessions_max=descriptors.SESSIONS_MIN)
     plenty = descriptors.shares(config, descriptor_limit.WANTED)
     assert descriptors.shares(config, descriptors.ENOUGH) == plenty != descriptors.shares(config, descriptors.ENOUGH - 1)
@@ -187,7 +190,7 @@ def test_the_limit_of_descriptors_is_the_one_that_a_server_needs(tmp_path):
 def test_the_reference_lists_every_check_and_key():
     rows = tables(section("### keelfs doctor"))[0]
     assert [row[:2] for row in rows] == [[check.area, f"`{check.name}`"] for check in checks.CHECKS]
-    document = judged(FUSE)
+    document = doctor_report(FUSE)
     assert documented("### keelfs doctor --json") == list(document)
     assert documented("### keelfs doctor --json", 1) == list(document["findings"][0])
 
@@ -197,11 +200,11 @@ REFUSED = f.ReachabilityFacts((PORT._replace(error="refused"), f.PortFacts("admi
 
 @pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("is_single", [False, True])
-def test_one_dead_server_is_one_problem(is_single: bool, is_local: bool) -> None:
+def test_a_dead_server_is_reported_as_a_single_problem(is_single: bool, is_local: bool) -> None:
     observations = [f.Observation(f.ReachabilityFacts, "h:1" if is_single else "n2", REFUSED)]
     if is_single:
-        nobody = f.Unknown("no server answers", failed=True, down=True)
-        observations += [f.Observation(f.HealthFacts, "", nobody), f.Observation(f.SessionFacts, "main", nobody)]
+        no_answer = f.Unknown("no server answers", failed=True, down=True)
+        observations += [f.Observation(f.HealthFacts, "", no_answer), f.Observation(f.SessionFacts, "main", no_answer)]
     else:
         cluster = replace(FakeCluster.of("n1", "n2", "n3"), silent={"n2"})
         observations.append(
@@ -212,5 +215,7 @@ def test_one_dead_server_is_one_problem(is_single: bool, is_local: bool) -> None
             f.Observation(f.ServerFacts, "/data", f.ServerFacts(None, "keelfs server", name="" if is_single else "n2"))
         )
     document = checks.describe(checks.judge(observations))
-    assert [one["check"] for one in document["findings"] if one["status"] == "problem"] == ["server" if is_local else "health"]
+    assert [finding["check"] for finding in document["findings"] if finding["status"] == "problem"] == [
+        "server" if is_local else "health"
+    ]
     assert document["exit_code"] == (11 if is_single else 3)

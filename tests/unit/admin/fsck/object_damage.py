@@ -19,11 +19,11 @@ def fsck(scene: Scene, options: FsckOptions) -> Findings:
 
 
 def path_of(scene: Scene, index: int, path: str = "e/x/y/deep") -> Path:
-    """Where block `index` of a file's slice lies."""
+    """Return the path of the object with block `index` of a file's slice."""
     return scene.objects / object_keys("vol", scene.slice[path], len(BIG), BLOCK)[index]
 
 
-def flip(path: Path, at: int) -> None:
+def flip(path: Path, offset: int) -> None:
     data = bytearray(path.read_bytes())
-    data[at] ^= 1
+    data[offset] ^= 1
     path.write_bytes(data)

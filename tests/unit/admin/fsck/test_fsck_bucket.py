@@ -1,4 +1,4 @@
-"""The same checks on an s3:// store."""
+"""The object checks of fsck on an s3:// store."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.unit.admin.fsck.object_damage import flip, fsck, path_of
 
 @pytest.fixture
 def bucket(moto: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
-    with closing(Bucket(moto)) as made:
-        for name, value in made.env.items():
+    with closing(Bucket(moto)) as bucket:
+        for name, value in bucket.env.items():
             monkeypatch.setenv(name, value)
-        yield made
+        yield bucket
 
 
 def move(scene: Scene, bucket: Bucket) -> None:
-    """The first volume's objects are in the bucket from now on."""
+    """Copy the objects into the bucket, and make it the first volume's store."""
     for path in scene.objects.rglob("*"):
         if path.is_file():
             bucket.put(path.relative_to(scene.objects).as_posix(), path.read_bytes())
@@ -38,11 +38,11 @@ def move(scene: Scene, bucket: Bucket) -> None:
 
 
 @pytest.mark.full
-def test_a_bucket(bucket: Bucket, tmp_path: Path) -> None:
+def test_fsck_finds_missing_short_and_damaged_objects_in_a_bucket(bucket: Bucket, tmp_path: Path) -> None:
     scene = build(tmp_path)
     move(scene, bucket)
-    found = fsck(scene, FsckOptions(deep=True))
-    assert (found.exit_code, found.objects, found.strays) == (FsckExitCode.OK, 9, 0)
+    findings = fsck(scene, FsckOptions(deep=True))
+    assert (findings.exit_code, findings.objects, findings.strays) == (FsckExitCode.OK, 9, 0)
     names = [path_of(scene, index).relative_to(scene.objects).as_posix() for index in range(3)]
     flip(path_of(scene, 2), 9)
     bucket.delete(names[0])

@@ -31,27 +31,27 @@ def scene(tmp_path: Path) -> Scene:
     return build(tmp_path)
 
 
-def test_clean_left_and_repaired(scene: Scene) -> None:
+def test_exit_codes_distinguish_clean_damaged_and_repaired(scene: Scene) -> None:
     assert fsck("--data", scene.data).exit_code == 0
     with contextlib.closing(Editor(scene)) as editor:
         editor.drop(*editor.entry("d/big"))
-    found = fsck("--data", scene.data)
-    assert (found.exit_code, "I3: inode 7 has nlink 1 and 0 names" in found.stdout) == (4, True)
-    dry = fsck("--data", scene.data, "--repair")
-    assert (dry.exit_code, "Nothing was changed; add --yes" in dry.stdout) == (4, True)
-    done = fsck("--data", scene.data, "--repair", "--yes")
-    assert (done.exit_code, "lost+found/#7" in done.stdout) == (1, True)
+    check = fsck("--data", scene.data)
+    assert (check.exit_code, "I3: inode 7 has nlink 1 and 0 names" in check.stdout) == (4, True)
+    dry_run = fsck("--data", scene.data, "--repair")
+    assert (dry_run.exit_code, "Nothing was changed; add --yes" in dry_run.stdout) == (4, True)
+    repair = fsck("--data", scene.data, "--repair", "--yes")
+    assert (repair.exit_code, "lost+found/#7" in repair.stdout) == (1, True)
     assert fsck("--data", scene.data).exit_code == 0
 
 
-def test_repaired_and_left_add_up(scene: Scene) -> None:
+def test_the_exit_code_combines_repaired_and_remaining_errors(scene: Scene) -> None:
     with contextlib.closing(Editor(scene)) as editor:
         editor.drop(keys.orphan(editor.ino["d/gone"]))
     next(path for path in scene.objects.rglob("*") if path.is_file() and path.name.startswith("1_")).unlink()
     assert fsck("--data", scene.data, "--repair", "--yes").exit_code == 5
 
 
-def test_what_cannot_be_checked(tmp_path: Path) -> None:
+def test_an_unreachable_cluster_or_store_exits_with_8(tmp_path: Path) -> None:
     assert fsck("127.0.0.1:1").exit_code == 8
     scene = build(tmp_path)
     scene.objects.rename(tmp_path / "elsewhere")
@@ -81,22 +81,22 @@ def test_a_directory_in_use_is_refused(scene: Scene) -> None:
     ],
     ids=" ".join,
 )
-def test_wrong_usage(wrong: list[str]) -> None:
+def test_usage_errors_exit_with_16(wrong: list[str]) -> None:
     refused = fsck(*wrong)
     assert (refused.exit_code, refused.stdout) == (16, "")
     assert refused.stderr
 
 
-def test_whose_objects_are_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A path on a mount, with or without a slash, is that mount's volume."""
+def test_the_target_selects_the_volume_to_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A path on a mount, with or without a slash, selects that mount's volume."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mnt").mkdir()
     monkeypatch.setattr(command, "mount_of", lambda path: MountTableEntry(path, "keel://h:1/mine"))
-    asked = {"mnt": "mine", f"{tmp_path}/mnt": "mine", "keel://h:1/other/sub": "other", "keel://h:1": "", "h:1": "", "": ""}
-    assert {target: command.volume_of(target) for target in asked} == asked
+    expected = {"mnt": "mine", f"{tmp_path}/mnt": "mine", "keel://h:1/other/sub": "other", "keel://h:1": "", "h:1": "", "": ""}
+    assert {target: command.volume_of(target) for target in expected} == expected
 
 
-def test_ctrl_c(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_with_32(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -104,7 +104,7 @@ def test_ctrl_c(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     assert fsck("--data", scene.data).exit_code == 32
 
 
-def test_a_bug_is_not_taken_for_a_repair(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_does_not_exit_like_a_successful_repair(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.admin.fsck.run.run", lambda *_: 1 // 0)
     failed = fsck("--data", scene.data)
     assert (failed.exit_code, "this is a bug in KeelFS: ZeroDivisionError" in failed.stderr) == (8, True)
@@ -126,7 +126,7 @@ OBJECT_FAULTS = {
 }
 
 
-def test_the_document() -> None:
+def test_the_reference_lists_all_exit_codes_object_faults_and_json_keys() -> None:
     codes = {row[1].strip("`"): int(row[0]) for row in rows("Exit codes of fsck")[2:]}
     assert codes == {"OK": 0, **{code.name: code.value for code in FsckExitCode}}
     assert {row[0]: row[1] for row in rows("Numbers of objects")[2:]} == OBJECT_FAULTS
@@ -135,7 +135,7 @@ def test_the_document() -> None:
     assert documented == described.keys() | described["repair"].keys()
 
 
-def test_json(scene: Scene) -> None:
-    found = json.loads(fsck("--data", scene.data, "--json", "--deep").stdout)
-    assert found["clean"]
-    assert (found["objects"], found["read_bytes"]) == (9, found["object_bytes"])
+def test_json_output_reports_a_clean_deep_check(scene: Scene) -> None:
+    report = json.loads(fsck("--data", scene.data, "--json", "--deep").stdout)
+    assert report["clean"]
+    assert (report["objects"], report["read_bytes"]) == (9, report["object_bytes"])

@@ -1,4 +1,4 @@
-"""Every corruption is found under its number and repaired through the log; what was whole before is whole after."""
+"""Every corruption is reported under its invariant's number and repaired through the log, and intact files stay intact."""
 
 from __future__ import annotations
 
@@ -21,65 +21,69 @@ from tests.kit.servers.fsck_scene import Scene, contents
 LOST = "lost+found/"
 
 
-def held(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:
+def contents_of(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:
     with node.view(silent) as view:
         return contents(view.txn, scene.objects)
 
 
 @pytest.fixture(scope="module")
 def before(original: Scene) -> dict[str, tuple[int, object]]:
-    """What the files of the sound node hold."""
+    """The contents of the files on the undamaged node."""
     with contextlib.closing(StoppedNode(original.data)) as node:
         assert (clean := fsck(node, deep=True)).exit_code == FsckExitCode.OK, clean
         assert (clean.objects, clean.strays) == (9, 0)
-        return held(original, node)
+        return contents_of(original, node)
 
 
-def require_nothing_lost(before: dict[str, tuple[int, object]], after: dict[str, tuple[int, object]], one: Corruption) -> None:
-    """All that was whole is where it was, or in lost+found if it lost its name."""
-    found = [value for path, value in after.items() if path.startswith(LOST)]
+def require_nothing_lost(
+    before: dict[str, tuple[int, object]], after: dict[str, tuple[int, object]], corruption: Corruption
+) -> None:
+    """Check that each intact file is at its old path, or in lost+found if it lost its name."""
+    in_lost_found = [value for path, value in after.items() if path.startswith(LOST)]
     for path, value in before.items():
-        if path in one.moved:
+        if path in corruption.moved:
             assert path not in after
-            assert value in found, path
-        elif path in one.lost:
+            assert value in in_lost_found, path
+        elif path in corruption.lost:
             assert after[path][0] == value[0], path  # the file itself is still there
         else:
             assert after[path] == value, path
 
 
-def test_there_are_more_than_thirty(before: dict[str, tuple[int, object]]) -> None:
+def test_at_least_thirty_corruptions_cover_the_invariants_up_to_i32(before: dict[str, tuple[int, object]]) -> None:
     assert len(ALL) >= 30
-    # The others need what this volume does not have; tests/unit/core/test_core_repair.py damages every one.
-    assert {one.number for one in ALL.values()} >= {number for number in invariants.RULES if number <= 32}
-    assert {path for one in ALL.values() for path in (*one.lost, *one.moved)} < before.keys()
+    # The other invariants need features that this volume lacks; tests/unit/core/test_core_repair.py violates them all.
+    assert {corruption.number for corruption in ALL.values()} >= {number for number in invariants.RULES if number <= 32}
+    assert {path for corruption in ALL.values() for path in (*corruption.lost, *corruption.moved)} < before.keys()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", ALL)
 def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tuple[int, object]], name: str) -> None:
-    one = ALL[name]
-    edit(scene, one)
+    corruption = ALL[name]
+    edit(scene, corruption)
     with contextlib.closing(StoppedNode(scene.data)) as node:
         dry = fsck(node, repair=True, objects=False)
-        assert dry.counts[f"I{one.number}"], dry.found
+        assert dry.counts[f"I{corruption.number}"], dry.found
         assert dry.exit_code == FsckExitCode.LEFT
         assert dry.planned
         repaired = fsck(node, repair=True, execute=True, objects=False)
         assert repaired.found == dry.found, "a dry run changes nothing"
         assert repaired.exit_code == FsckExitCode.REPAIRED, repaired
-        assert bool(one.lost) <= bool(repaired.losses)
+        assert bool(corruption.lost) <= bool(repaired.losses)
     with contextlib.closing(StoppedNode(scene.data)) as node:  # the repair is in the log
         after = fsck(node, objects=False)
         assert (after.exit_code, after.found) == (FsckExitCode.OK, [])
-        require_nothing_lost(before, held(scene, node), one)
+        require_nothing_lost(before, contents_of(scene, node), corruption)
 
 
 @pytest.mark.budget(full_s=5)
 def test_several_corruptions_at_once_are_repaired(
     original: Scene, before: dict[str, tuple[int, object]], tmp_path: Path, budget: Budget
 ) -> None:
-    """What each costs by itself may be gone; everything else is somewhere, with what it held."""
+    """Only files that one of the corruptions destroys by itself may be lost. All others must keep their contents,
+    at any path.
+    """
     for seed in budget.seeds():
         scene = original._replace(data=tmp_path / str(seed))
         clone_disk(original.data, scene.data)
@@ -88,7 +92,7 @@ def test_several_corruptions_at_once_are_repaired(
         with contextlib.closing(StoppedNode(scene.data)) as node:
             repaired = fsck(node, repair=True, execute=True, objects=False)
             assert repaired.exit_code == FsckExitCode.REPAIRED, (names, repaired.left, repaired)
-            after = list(held(scene, node).values())
+            after = list(contents_of(scene, node).values())
         lost = {path for name in names for path in ALL[name].lost}
         missing = {path for path, value in before.items() if path not in lost and value not in after}
         assert not missing, names

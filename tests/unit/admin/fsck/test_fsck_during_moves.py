@@ -19,7 +19,7 @@ from tests.kit.servers.raft_groups import groups
 
 
 @pytest.mark.full
-async def test_a_copy_from_during_a_move_is_neither_kept_nor_repaired(tmp_path: Path) -> None:
+async def test_a_state_copied_during_a_move_is_neither_saved_nor_repaired(tmp_path: Path) -> None:
     def check(client: AdminClient) -> None:
         with saved_steps(tmp_path / "saved", "fsck", print) as steps, pytest.raises(ClientError, match="is moving"):
             run(LiveCluster(client, Mock(), steps), FsckOptions(repair=True, saved=steps), byte_progress, print)

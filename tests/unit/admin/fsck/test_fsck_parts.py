@@ -1,4 +1,4 @@
-"""The check finds the same when it is divided into parts and processes, and keeps little in memory."""
+"""The check finds the same violations when it is divided into parts and processes, and uses little memory."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from tests.kit.servers.corruptions import ALL
 from tests.kit.servers.fsck_scene import Scene
 
 
-def found_in(scene: Scene, workspace: Workspace) -> list[Violation]:
+def violations_in(scene: Scene, workspace: Workspace) -> list[Violation]:
     with contextlib.closing(LayeredStore.open(scene.data / "state", create=False)) as store:
         return sorted(violations(State(store, workspace)))
 
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("name", ALL)
-def test_parts_of_one_or_three_keys_find_the_same(scene: Scene, name: str) -> None:
+def test_the_part_size_does_not_change_the_findings(scene: Scene, name: str) -> None:
     edit(scene, ALL[name])
-    assert found_in(scene, Workspace(1)) == found_in(scene, Workspace(3)) == found_in(scene, Workspace()) != []
+    assert violations_in(scene, Workspace(1)) == violations_in(scene, Workspace(3)) == violations_in(scene, Workspace()) != []
 
 
 @pytest.mark.full
-def test_several_processes_find_the_same(scene: Scene) -> None:
+def test_the_number_of_processes_does_not_change_the_findings(scene: Scene) -> None:
     edit(scene, *list(ALL.values())[::3])
-    assert found_in(scene, TemporaryFiles(Processes(3), 8)) == found_in(scene, Workspace()) != []
+    assert violations_in(scene, TemporaryFiles(Processes(3), 8)) == violations_in(scene, Workspace()) != []
 
 
-def test_columns_and_sorted_records_take_no_memory() -> None:
+def test_columns_and_sorted_records_use_little_memory() -> None:
     workspace = TemporaryFiles(Processes(), 100)
     tracemalloc.start()
     try:
@@ -56,14 +56,14 @@ def test_columns_and_sorted_records_take_no_memory() -> None:
     assert (len(column), list(records), records.last_below(70)) == (100_000, list(range(5000)), 69)
 
 
-def test_a_full_disk_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_temporary_disk_advises_setting_tmpdir(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "writev", lambda fd, parts: 3)
     with pytest.raises(ClientError, match="set TMPDIR"):
         TemporaryFiles(Processes()).runs().append(memoryview(b"run"))
 
 
 @pytest.mark.parametrize(("fate", "text"), [("killed", "signal 9"), ("refused", "^away$"), ("bug", "ZeroDivisionError")])
-def test_a_failed_worker_fails_the_work_and_ends_the_others(fate: str, text: str) -> None:
+def test_a_failed_worker_fails_the_check_and_stops_the_other_workers(fate: str, text: str) -> None:
     def work(part: str) -> Iterator[int]:
         yield from range(2000)
         if part == "hangs":

@@ -1,4 +1,4 @@
-"""`keelfs quota check` finds an account that is wrong, and none where all are right."""
+"""`keelfs quota check` reports exactly the accounts that are wrong."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UUID = "00000000-0000-0000-0000-000000000001"
 
 
 class Node:
-    """What the check asks of an AdminClient."""
+    """A fake AdminClient with the calls that the check needs."""
 
     def __init__(self, world: World, path: Path) -> None:
         header = ImageHeader(UUID, world.index, 1, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
@@ -38,28 +38,28 @@ class Node:
 
 @pytest.fixture
 def world() -> World:
-    made = World()
-    folder = made.do(ops.MkDir(made.root, b"d", 0o755, 0, ROOT)).inode
+    world = World()
+    folder = world.do(ops.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
     assert folder is not None
-    made.do(ops.Create(folder.ino, b"f", 0o644, 0, True, ROOT))
-    return made
+    world.do(ops.Create(folder.ino, b"f", 0o644, 0, True, ROOT))
+    return world
 
 
-def test_right_accounts_are_right(world: World, tmp_path: Path) -> None:
-    found = recount(Node(world, tmp_path / "s"))  # type: ignore[arg-type]
-    assert found.describe() == {"index": world.index, "accounts": 5, "wrong": []}
+def test_correct_accounts_pass_the_check(world: World, tmp_path: Path) -> None:
+    report = recount(Node(world, tmp_path / "s"))  # type: ignore[arg-type]
+    assert report.describe() == {"index": world.index, "accounts": 5, "wrong": []}
 
 
 @pytest.mark.parametrize("whose", ["directory", "user 0", "volume"])
-def test_a_wrong_one_is_named(world: World, tmp_path: Path, whose: str) -> None:
+def test_a_wrong_account_is_reported(world: World, tmp_path: Path, whose: str) -> None:
     if whose == "volume":
         key = keys.ledger(world.volume)
-        held = codec.decode_ledger(world.txn.data[key])
-        world.txn.data[key] = codec.encode_ledger(held._replace(usage=held.usage._replace(bytes=4096)))
+        ledger = codec.decode_ledger(world.txn.data[key])
+        world.txn.data[key] = codec.encode_ledger(ledger._replace(usage=ledger.usage._replace(bytes=4096)))
     else:
         key = keys.tree(world.root) if whose == "directory" else keys.owner(world.volume, keys.USER, 0)
         account = codec.decode_account(world.txn.data[key])
         world.txn.data[key] = codec.encode_account(account._replace(files=account.files + 1))
-    found = recount(Node(world, tmp_path / "s"))  # type: ignore[arg-type]
-    assert len(found.wrong) == 1
-    assert whose in found.wrong[0]
+    report = recount(Node(world, tmp_path / "s"))  # type: ignore[arg-type]
+    assert len(report.wrong) == 1
+    assert whose in report.wrong[0]

@@ -1,4 +1,4 @@
-"""Whether a cluster is well, as its nodes tell it."""
+"""The health verdict on a cluster, from the reports of its nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
 from keelfs.dashboard import advice
-from keelfs.metaserver.mirror.site_loss import ANEW, STARTING
+from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE, STARTING
 from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2, changelog_pb2
 from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admin_of
@@ -26,20 +26,20 @@ from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admi
 OTHER_DISK = "n2 at h:201 does not have this member's data"
 
 
-def seen(cluster: FakeCluster, *asked: str) -> ClusterView:
-    return look([admin_of(name) for name in asked or ("n1",)], cluster.connect)
+def view_of(cluster: FakeCluster, *node_names: str) -> ClusterView:
+    return look([admin_of(name) for name in node_names or ("n1",)], cluster.connect)
 
 
-def verdict(cluster: FakeCluster, *asked: str) -> HealthVerdict:
-    return judge(seen(cluster, *asked))
+def verdict(cluster: FakeCluster, *node_names: str) -> HealthVerdict:
+    return judge(view_of(cluster, *node_names))
 
 
-def three() -> FakeCluster:
+def three_nodes() -> FakeCluster:
     return FakeCluster.of("n1", "n2", "n3")
 
 
-def test_all_is_well() -> None:
-    view = seen(three())
+def test_a_healthy_cluster_is_ok() -> None:
+    view = view_of(three_nodes())
     assert (view.cluster_id, view.leader, view.term, view.quorum, view.together) == (CLUSTER, "n1", 3, 2, 3)
     assert [(node.name, node.role, node.answers, node.reachable, node.lag) for node in view.nodes] == [
         ("n1", "leader", True, True, 0),
@@ -49,9 +49,9 @@ def test_all_is_well() -> None:
     assert judge(view) == (Level.OK, (), (), 3, 1)
 
 
-def test_every_node_is_asked_whoever_was_named() -> None:
-    cluster = three()
-    assert seen(cluster, "n3").leader == "n1"
+def test_all_nodes_are_queried_whichever_address_is_given() -> None:
+    cluster = three_nodes()
+    assert view_of(cluster, "n3").leader == "n1"
     assert {call.split()[0] for call in cluster.calls} == {"n1", "n2", "n3"}
 
 
@@ -71,71 +71,76 @@ def test_every_node_is_asked_whoever_was_named() -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_named(what: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int) -> None:
-    found = verdict(replace(three(), **what))
-    assert (found.level, found.may_lose) == (level, may_lose)
-    texts = tuple(one.text for one in found.problems)
-    assert texts[: 1 if level is Level.DOWN else None] == problems  # when it is down, the first one says why
+def test_each_node_problem_is_reported_with_its_level(
+    what: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int
+) -> None:
+    health = verdict(replace(three_nodes(), **what))
+    assert (health.level, health.may_lose) == (level, may_lose)
+    texts = tuple(problem.text for problem in health.problems)
+    assert texts[: 1 if level is Level.DOWN else None] == problems  # the first problem explains an outage
 
 
-def test_a_replaced_cluster_is_not_told_to_check_its_disks() -> None:
+def test_a_replaced_cluster_is_not_advised_to_check_its_disks() -> None:
     replaced = succession.text(succession.Handover(epoch=1, cluster="other", source="m1:7421", index=0, digest="", at=9))
-    fenced, full = verdict(replace(three(), read_only={"n1": replaced, "n2": "no space"})).problems
+    fenced, full = verdict(replace(three_nodes(), read_only={"n1": replaced, "n2": "no space"})).problems
     assert "keelfs mirror demote" in fenced.advice
     assert "disk space" in full.advice
 
 
-def test_the_first_address_may_be_the_dead_one() -> None:
-    cluster = three()
+def test_the_cluster_is_found_even_if_the_first_address_is_dead() -> None:
+    cluster = three_nodes()
     cluster.silent = {"n2"}
     assert verdict(cluster, "n2", "n3").level is Level.DEGRADED
 
 
-def test_a_leader_of_an_older_term_is_none() -> None:
-    cluster = three()
+def test_a_leader_of_an_older_term_is_ignored() -> None:
+    cluster = three_nodes()
     cluster.leader, cluster.term, cluster.stale = "n2", 4, {"n1": ("n1", 3)}
-    view = seen(cluster, "n1")
+    view = view_of(cluster, "n1")
     assert (view.leader, view.term) == ("n2", 4)
 
 
-def test_a_leader_that_does_not_answer_is_none() -> None:
-    cluster = three()
+def test_a_cluster_whose_leader_does_not_answer_is_down() -> None:
+    cluster = three_nodes()
     cluster.silent = {"n1"}
-    view = seen(cluster, "n2")
+    view = view_of(cluster, "n2")
     assert view.leader == ""
     assert judge(view).level is Level.DOWN
     assert all(node.lag is None for node in view.nodes)
 
 
 @pytest.mark.parametrize(("lag", "level"), [(NEW_ENTRIES, Level.OK), (NEW_ENTRIES + 1, Level.DEGRADED)])
-def test_a_voter_may_lack_only_new_entries(lag: int, level: Level) -> None:
-    cluster = three()
+def test_a_voter_that_lags_too_far_degrades_the_cluster(lag: int, level: Level) -> None:
+    cluster = three_nodes()
     cluster.lags = {"n3": lag}
     assert verdict(cluster).level is level
 
 
 def test_a_voter_that_has_the_log_is_behind_until_it_has_applied_it() -> None:
-    """`status --check` let a rolling restart go on, minutes before the node could have served as the leader."""
-    cluster = three()
+    """Regression: `status --check` let a rolling restart continue minutes before the node could have served as the leader."""
+    cluster = three_nodes()
     cluster.unapplied = {"n3": NEW_ENTRIES + 1}
     level, problems, *_ = verdict(cluster)
-    assert (level, [(one.kind, one.subject) for one in problems]) == (Level.DEGRADED, [(ProblemKind.NODE_BEHIND, "n3")])
+    assert (level, [(problem.kind, problem.subject) for problem in problems]) == (
+        Level.DEGRADED,
+        [(ProblemKind.NODE_BEHIND, "n3")],
+    )
 
 
-def test_learners_count_for_nothing() -> None:
+def test_a_silent_learner_does_not_degrade_the_cluster() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.silent = {"n2"}
-    view = seen(cluster)
+    view = view_of(cluster)
     assert [node.name for node in view.nodes] == ["n1", "n2"]
     assert (judge(view).level, judge(view).note_on("n2")) == (Level.OK, "does not answer")
 
 
-def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
+def test_a_caught_up_learner_is_reported_as_needing_promotion() -> None:
     cluster = FakeCluster.of("n1", learners=("n2", "n3"))
     cluster.lags = {"n2": NEW_ENTRIES + 1}
     level, problems, *_ = verdict(cluster)
     assert level is Level.DEGRADED
-    assert [(one.kind, one.subject, str(one)) for one in problems] == [
+    assert [(problem.kind, problem.subject, str(problem)) for problem in problems] == [
         (
             ProblemKind.NODE_WITHOUT_VOTE,
             "n3",
@@ -159,27 +164,27 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
         ({"since_s": 1, "rehearsed_s": 10**6 - 86400}, "", ""),
     ],
 )
-def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any], error: str, says: str) -> None:
-    told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
-    backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
-    level, problems, *_ = judge(replace(seen(three()), backups=backups))
+def test_missing_or_failing_backups_degrade_the_cluster(status: dict[str, Any], error: str, says: str) -> None:
+    backup_status = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
+    backups = GroupBackups(backup_status, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
+    level, problems, *_ = judge(replace(view_of(three_nodes()), backups=backups))
     assert level is (Level.DEGRADED if says else Level.OK)
     assert says in "".join(map(str, problems))
 
 
 def test_a_node_of_another_cluster_at_a_members_address_does_not_count() -> None:
-    cluster = three()
+    cluster = three_nodes()
     cluster.clusters = {"n3": "another"}
-    view = seen(cluster)
+    view = view_of(cluster)
     assert [node.answers for node in view.nodes] == [True, True, False]
     assert "another" in view.nodes[2].why
 
 
-def test_nobody_answers() -> None:
-    cluster = three()
+def test_the_error_lists_all_addresses_if_no_node_answers() -> None:
+    cluster = three_nodes()
     cluster.silent = {"n1", "n2", "n3"}
     with pytest.raises(ClientError, match=r"h:101.*h:201") as raised:
-        seen(cluster, "n1", "n2")
+        view_of(cluster, "n1", "n2")
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
@@ -236,40 +241,42 @@ def mirror(**fields: Any) -> dict[str, Any]:
 def test_status_doctor_dashboard_and_metrics_show_one_verdict(
     state: dict[str, Any], level: str, code: int, findings: str
 ) -> None:
-    view = seen(replace(three(), **state), "n3")
-    judged = judge(view)
-    every = (*judged.problems, *judged.warnings)
-    assert (judged.level, judged.exit_code) == (level, code)
-    assert ", ".join(f"{finding.kind} {finding.subject}".strip() for finding in every) == findings
-    assert describe_health(view, judged)["health"] == advice.health(view).level == level
-    levels, kinds, _ = (metric.read(judged) for metric in METRICS)
+    view = view_of(replace(three_nodes(), **state), "n3")
+    health = judge(view)
+    all_findings = (*health.problems, *health.warnings)
+    assert (health.level, health.exit_code) == (level, code)
+    assert ", ".join(f"{finding.kind} {finding.subject}".strip() for finding in all_findings) == findings
+    assert describe_health(view, health)["health"] == advice.health(view).level == level
+    levels, kinds, _ = (metric.read(health) for metric in METRICS)
     assert levels[level]
-    assert {kind for kind, _ in kinds} == {finding.kind for finding in every}
+    assert {kind for kind, _ in kinds} == {finding.kind for finding in all_findings}
     doctor = checks.judge([facts.Observation(facts.HealthFacts, "", facts.HealthFacts(view))])
     assert checks.exit_code(doctor) == code
     assert [result.verdict.advice for result in doctor if result.verdict.status in ("problem", "warning")] == [
-        finding.advice for finding in every
+        finding.advice for finding in all_findings
     ]
 
 
-def test_each_site_says_what_to_run_if_the_other_is_lost() -> None:
-    [at_mirror] = verdict(replace(three(), **mirror(trouble="no server listens there"))).problems
+def test_each_site_advises_a_command_if_the_other_site_is_lost() -> None:
+    [at_mirror] = verdict(replace(three_nodes(), **mirror(trouble="no server listens there"))).problems
     assert "`keelfs mirror promote`" in at_mirror.advice
     silent = changelog_pb2.KnownMirror(cluster="836f3879-15ae", own_store=True, silent_ms=90_000)
     [at_source] = mirror_health.at_source([silent])
     assert "`keelfs mirror forget 836f3879`" in at_source.advice
 
 
-def test_a_mirror_that_starts_is_unknown_at_its_source() -> None:
+def test_a_starting_mirror_has_unknown_health_at_its_source() -> None:
     [problem] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True, has_reported=True, trouble=STARTING)])
     assert problem.level == "unknown"
 
 
 def test_after_a_restore_each_site_says_once_how_to_rebuild_the_mirror() -> None:
-    [at_mirror] = verdict(replace(three(), **mirror(needs_copy=True, trouble=f"another history; {ANEW}"))).problems
+    [at_mirror] = verdict(
+        replace(three_nodes(), **mirror(needs_copy=True, trouble=f"another history; {REBUILD_ADVICE}"))
+    ).problems
     [at_source] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True)])
     assert [str(problem).count("--replace") for problem in (at_mirror, at_source)] == [1, 1]
 
 
-def test_a_voter_whose_disk_hangs_is_no_reserve() -> None:
-    assert verdict(replace(three(), evidence={"n2": HANGS})).may_lose == 0
+def test_a_voter_whose_disk_hangs_does_not_count_toward_fault_tolerance() -> None:
+    assert verdict(replace(three_nodes(), evidence={"n2": HANGS})).may_lose == 0

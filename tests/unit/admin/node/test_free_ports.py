@@ -15,7 +15,7 @@ def test_a_port_is_not_given_twice_before_its_server_has_started() -> None:
 
 def test_another_process_does_not_get_a_port_whose_server_has_yet_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
     [port] = free_ports(1, 2)
-    monkeypatch.setattr("keelfs.admin.node.free_ports._given", [])
+    monkeypatch.setattr("keelfs.admin.node.free_ports._recent_ports", [])
     monkeypatch.setattr("keelfs.admin.node.free_ports.PORTS", range(port, port + 3))
     with pytest.raises(ClientError, match="too few free ports"):
         free_ports(1, 1)

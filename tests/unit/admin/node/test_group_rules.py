@@ -18,8 +18,8 @@ from tests.kit.waiting import wait_for
 FIRST = {"a": True, "b": True, "c": True, "d": False}
 
 
-def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
-    """By node a. After a name: ? is a learner, ! is unreachable, ~ is behind, * is unfit."""
+def members_reply(members: str, leader: str = "a") -> admin_pb2.MembersReply:
+    """Build node a's view of the members. After a name, ? means learner, ! unreachable, ~ behind, and * unfit."""
     reply = admin_pb2.MembersReply(name="a", leader=leader)
     for word in members.split():
         reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
@@ -28,12 +28,15 @@ def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
 
 
 @pytest.mark.parametrize("missing", ["a", "a b?", "a b!", "a b~"])
-def test_a_leader_misses_a_vote_also_while_the_server_is_starting(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
-    """The check used to wait for the start. If it had met an election before, the node stayed ready for its whole recovery."""
+def test_a_missing_vote_is_detected_while_the_server_is_still_starting(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+    """Regression: the check waited for the server to start.
+
+    If its last run had coincided with an election, the node stayed ready for its whole recovery.
+    """
     ending, led = threading.Event(), Mock(side_effect=ClientError("there is no leader"))
-    for name, value in {"client_of": Mock(), "LOOK_S": 0.001, "_COUNTS_FOR_S": 0}.items():
+    for name, value in {"client_of": Mock(), "POLL_S": 0.001, "_VOTE_RECHECK_S": 0}.items():
         monkeypatch.setattr(group_keeper, name, value)
-    monkeypatch.setattr(group_keeper.GroupKeeper, "_led", led)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_leader_view", led)
     monkeypatch.setattr(group_keeper.GroupKeeper, "_step", lambda _: ending.wait())
     first = Mock(data=Path(), settings=NodeSettings("b", "b:7420", "b:7421", "b:7422"))
     keeper = group_keeper.GroupKeeper(first, 2, Mock(), ending)
@@ -41,16 +44,16 @@ def test_a_leader_misses_a_vote_also_while_the_server_is_starting(monkeypatch: p
     keeper.start()
     try:
         wait_for(lambda: not keeper.is_missed, "a group without a leader misses no vote")
-        led.side_effect = lambda _: seen(missing)
+        led.side_effect = lambda _: members_reply(missing)
         wait_for(lambda: keeper.is_missed, "the new leader misses the vote")
-        led.side_effect = lambda _: seen("a b")
+        led.side_effect = lambda _: members_reply("a b")
         wait_for(lambda: not keeper.is_missed, "the vote counts again")
     finally:
         ending.set()
         keeper.join()
 
 
-def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None:
+def test_a_group_uses_the_first_groups_members_if_none_of_its_nodes_exists() -> None:
     assert group_rules.wanted((), FIRST) == group_rules.wanted(("x", "y"), FIRST) == FIRST
     assert group_rules.wanted(("c", "d", "x"), FIRST) == {"c": True, "d": True}
 
@@ -71,38 +74,48 @@ def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None
         ("axy", "a b c", ""),  # a promoted mirror shares one name with its source
     ],
 )
-def test_a_working_member_leaves_only_when_all_wanted_voters_work(nodes: str, members: str, leaves: str) -> None:
-    assert group_rules.surplus(tuple(nodes), FIRST, seen(members)) == leaves
+def test_a_healthy_member_is_removed_only_when_all_wanted_voters_are_healthy(nodes: str, members: str, leaves: str) -> None:
+    assert group_rules.surplus(tuple(nodes), FIRST, members_reply(members)) == leaves
 
 
 def test_a_node_that_left_the_cluster_is_removed_only_after_a_long_silence() -> None:
     """A restored first group lacks the other nodes until the operator has added them again."""
     departures = Departures()
-    looks = [(0, "x!"), (DEPARTED_S - 1, "x!"), (DEPARTED_S, "x"), (DEPARTED_S + 1, "x!"), (2 * DEPARTED_S + 1, "x!")]
-    assert [departures.due(FIRST, seen(f"a b! {member}"), now_s) for now_s, member in looks] == ["", "", "", "", "x"]
+    observations = [(0, "x!"), (DEPARTED_S - 1, "x!"), (DEPARTED_S, "x"), (DEPARTED_S + 1, "x!"), (2 * DEPARTED_S + 1, "x!")]
+    assert [departures.due(FIRST, members_reply(f"a b! {member}"), now_s) for now_s, member in observations] == [
+        "",
+        "",
+        "",
+        "",
+        "x",
+    ]
 
 
 def test_the_leaders_are_spread_over_the_voters() -> None:
-    assert [group_rules.preferred(group, seen("c a d? b!")) for group in range(1, 6)] == list("abcab")
+    assert [group_rules.preferred(group, members_reply("c a d? b!")) for group in range(1, 6)] == list("abcab")
 
 
 def waited_s(handover: LeaderHandover, reply: admin_pb2.MembersReply, start_s: int = 0) -> int | None:
-    return next((at for at in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + at)), None)
+    return next((elapsed_s for elapsed_s in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + elapsed_s)), None)
 
 
 @pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a b* c", "a"])
 def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
-    assert waited_s(LeaderHandover(2), seen(members)) is None
+    assert waited_s(LeaderHandover(2), members_reply(members)) is None
 
 
 def test_each_handover_waits_longer_than_the_one_before() -> None:
     handover = LeaderHandover(2)
-    assert [waited_s(handover, seen("a b c"), start_s) for start_s in (0, 100, 200)] == [STEADY_S, 2 * STEADY_S, 4 * STEADY_S]
+    assert [waited_s(handover, members_reply("a b c"), start_s) for start_s in (0, 100, 200)] == [
+        STEADY_S,
+        2 * STEADY_S,
+        4 * STEADY_S,
+    ]
 
 
 @pytest.mark.parametrize(("is_chosen", "wait_s"), [(True, CHOSEN_S), (False, STEADY_S)])
-def test_an_operators_transfer_stays_but_an_election_or_a_quick_restart_does_not(is_chosen: bool, wait_s: float) -> None:
-    handover, now = LeaderHandover(2), seen("a b c")
-    assert handover.due(seen("a b c", "b"), 0) is None
-    now.chosen = is_chosen
-    assert waited_s(handover, now, 1) == wait_s
+def test_a_leader_chosen_by_an_operator_waits_longer_before_handing_over(is_chosen: bool, wait_s: float) -> None:
+    handover, reply = LeaderHandover(2), members_reply("a b c")
+    assert handover.due(members_reply("a b c", "b"), 0) is None
+    reply.chosen = is_chosen
+    assert waited_s(handover, reply, 1) == wait_s

@@ -1,4 +1,4 @@
-"""A state image that is saved is whole, or there is no file."""
+"""Downloading a state image gives either a complete file or none."""
 
 from __future__ import annotations
 
@@ -23,32 +23,34 @@ def data(tmp_path: Path) -> bytes:
     path = tmp_path / "source.image"
     header = ImageHeader(UUID, 7, 3, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
     write(RealDisk(), str(path), header, [bytes(1000), b"end"])
-    whole = path.read_bytes()
+    image = path.read_bytes()
     path.unlink()
-    return whole
+    return image
 
 
 def pieces(data: bytes, size: int | None = None) -> Iterator[ImagePiece]:
-    for at in range(0, len(data), 100):
-        yield ImagePiece(index=7, size=len(data) if size is None else size, data=data[at : at + 100])
+    for offset in range(0, len(data), 100):
+        yield ImagePiece(index=7, size=len(data) if size is None else size, data=data[offset : offset + 100])
 
 
-def test_it_comes_as_it_was_sent(tmp_path: Path, data: bytes) -> None:
-    told: dict[str, list[tuple[int, int]]] = {}
+def test_an_image_is_saved_unchanged_and_progress_is_reported(tmp_path: Path, data: bytes) -> None:
+    steps_by_title: dict[str, list[tuple[int, int]]] = {}
     sent = [ImagePiece(size=900), ImagePiece(size=900, saved=500), *pieces(data)]
-    saved = download(
-        sent, tmp_path / "f", progress=lambda title: nullcontext(lambda *step: told.setdefault(title, []).append(step))
+    saved_bytes = download(
+        sent,
+        tmp_path / "f",
+        progress=lambda title: nullcontext(lambda *step: steps_by_title.setdefault(title, []).append(step)),
     )
-    saving, downloading, checking = told.values()
+    saving, downloading, checking = steps_by_title.values()
     assert (saving, checking) == ([(0, 900), (500, 900)], [(1000, len(data)), (3, len(data))])
     assert (tmp_path / "f").read_bytes() == data
-    assert saved == len(data)
+    assert saved_bytes == len(data)
     assert sum(count for count, _ in downloading) == len(data)
     assert {size for _, size in downloading} == {len(data)}
     assert (tmp_path / "f").stat().st_mode & 0o777 == 0o600
 
 
-def test_what_an_interrupted_command_has_left_is_replaced(tmp_path: Path, data: bytes) -> None:
+def test_a_download_replaces_an_existing_file(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "f").write_bytes(b"old")
     download(pieces(data), tmp_path / "f")
     assert (tmp_path / "f").read_bytes() == data
@@ -61,8 +63,10 @@ def failing(data: bytes) -> Iterator[ImagePiece]:
 
 @pytest.mark.parametrize("old", [None, b"precious"])
 @pytest.mark.parametrize("wrong", ["cut", "damaged", "too long", "empty", "dies"])
-def test_nothing_is_left_of_one_that_is_not_whole(tmp_path: Path, data: bytes, wrong: str, old: bytes | None) -> None:
-    sent, says = {
+def test_a_failed_download_leaves_no_partial_file_and_keeps_the_old_file(
+    tmp_path: Path, data: bytes, wrong: str, old: bytes | None
+) -> None:
+    sent, pattern = {
         "cut": (pieces(data[:-200], len(data)), "ended after"),
         "damaged": (pieces(data[:500] + b"?" + data[501:]), "damaged"),
         "too long": (pieces(data, 250), "300 bytes of a state image of 250"),
@@ -71,17 +75,17 @@ def test_nothing_is_left_of_one_that_is_not_whole(tmp_path: Path, data: bytes, w
     }[wrong]
     if old is not None:
         (tmp_path / "f").write_bytes(old)
-    with pytest.raises(ClientError, match=says):
+    with pytest.raises(ClientError, match=pattern):
         download(sent, tmp_path / "f")
     assert [path.name for path in tmp_path.iterdir()] == (["f"] if old is not None else [])
     assert old is None or (tmp_path / "f").read_bytes() == old
 
 
-def test_where_nothing_can_be_written(tmp_path: Path, data: bytes) -> None:
+def test_an_unwritable_destination_is_reported(tmp_path: Path, data: bytes) -> None:
     with pytest.raises(ClientError, match="cannot write"):
         download(pieces(data), tmp_path / "missing" / "f")
 
 
-def test_what_is_no_image(tmp_path: Path) -> None:
+def test_data_that_is_not_an_image_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="damaged"):
         download(pieces(b"something else" * 100), tmp_path / "f")

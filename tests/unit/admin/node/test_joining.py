@@ -40,7 +40,7 @@ def test_an_empty_directory_becomes_a_learner(cluster: FakeCluster, leader: Fake
     assert node_settings.read(tmp_path / "n2") == SETTINGS
 
 
-def test_the_same_again_changes_nothing(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+def test_adding_a_node_twice_changes_nothing(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
     joining.add(leader, tmp_path, SETTINGS)
     before = cluster.membership
     joining.add(leader, tmp_path, SETTINGS)
@@ -48,15 +48,15 @@ def test_the_same_again_changes_nothing(cluster: FakeCluster, leader: FakeNode, 
     assert cluster.calls.count("n1 add") == 1
 
 
-def test_what_the_cluster_refuses_leaves_the_directory_empty(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
-    taken = node_settings.complete(name="n1", listen="127.0.0.1:200")
+def test_a_refused_add_leaves_the_directory_empty(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+    duplicate = node_settings.complete(name="n1", listen="127.0.0.1:200")
     with pytest.raises(ClientError, match="another disk"):
-        joining.add(leader, tmp_path, taken)
+        joining.add(leader, tmp_path, duplicate)
     assert list(tmp_path.iterdir()) == []
-    joining.add(leader, tmp_path, SETTINGS)  # and it can be used
+    joining.add(leader, tmp_path, SETTINGS)  # the directory is still usable
 
 
-def test_a_lost_answer_leaves_the_directory_prepared(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+def test_an_add_whose_reply_was_lost_can_be_repeated(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
     def lose(call: str) -> None:
         if call == "add":
             raise ClientError("did not answer in time.", exit_code=ExitCode.UNAVAILABLE)
@@ -91,13 +91,13 @@ def test_a_directory_with_a_state_is_refused_and_keeps_it(leader: FakeNode, tmp_
     assert node_settings.read(tmp_path) is None
 
 
-class Time:
-    """Passes when it is slept through; `then` happens at the moments that it names."""
+class FakeClock:
+    """A clock that advances only in `sleep`, and calls each function of `events` at its time in seconds."""
 
-    def __init__(self, then: dict[int, object]) -> None:
+    def __init__(self, events: dict[int, object]) -> None:
         self.now = 0.0
-        self._then: Iterator[tuple[int, object]] = iter(sorted(then.items()))
-        self._next = next(self._then, None)
+        self._events: Iterator[tuple[int, object]] = iter(sorted(events.items()))
+        self._next = next(self._events, None)
 
     def __call__(self) -> float:
         return self.now
@@ -106,69 +106,69 @@ class Time:
         self.now += seconds
         while self._next is not None and self._next[0] <= self.now:
             self._next[1]()  # type: ignore[operator]
-            self._next = next(self._then, None)
+            self._next = next(self._events, None)
 
 
-def promoted(cluster: FakeCluster, then: dict[int, object]) -> list[str]:
-    """What is told while n2 is promoted; it has 10 s."""
-    told: list[str] = []
-    time = Time(then)
-    joining.promote(FakeNode(cluster, "n1"), "n2", 10.0, told.append, clock=time, sleep=time.sleep)
-    return told
+def promote_n2(cluster: FakeCluster, events: dict[int, object]) -> list[str]:
+    """Promote n2 with a timeout of 10 s, and return the progress messages."""
+    messages: list[str] = []
+    time = FakeClock(events)
+    joining.promote(FakeNode(cluster, "n1"), "n2", 10.0, messages.append, clock=time, sleep=time.sleep)
+    return messages
 
 
 def test_a_learner_is_promoted_when_it_has_started_and_caught_up() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.silent, cluster.lags = {"n2"}, {"n2": 40_000}
-    told = promoted(cluster, {2: cluster.silent.clear, 4: lambda: cluster.lags.update(n2=100)})
-    assert told == [
+    messages = promote_n2(cluster, {2: cluster.silent.clear, 4: lambda: cluster.lags.update(n2=100)})
+    assert messages == [
         "waiting: node n2 is not connected yet; start its server if it is not running",
         "waiting: node n2 lacks 40000 entries",
     ]
     assert cluster.membership.voters == {"n1", "n2"}
 
 
-def test_a_voter_is_promoted_already() -> None:
-    assert promoted(FakeCluster.of("n1", "n2"), {}) == []
+def test_promoting_a_voter_returns_immediately() -> None:
+    assert promote_n2(FakeCluster.of("n1", "n2"), {}) == []
 
 
-def test_the_leaders_word_counts() -> None:
+def test_promotion_is_retried_while_the_leader_answers_ebusy() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.refuse = refusal(errno.EBUSY, times=3, of="promote")
-    assert promoted(cluster, {}) == ["waiting: EBUSY"]
+    assert promote_n2(cluster, {}) == ["waiting: EBUSY"]
     assert cluster.calls.count("n1 promote") == 4
 
 
-def test_time_is_over() -> None:
+def test_promotion_times_out_if_the_learner_stays_behind() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.lags = {"n2": 40_000}
     with pytest.raises(ClientError, match=r"within 10 s: node n2 lacks 40000 entries. It stays a learner") as raised:
-        promoted(cluster, {})
+        promote_n2(cluster, {})
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
-def test_time_counts_only_without_progress() -> None:
+def test_the_promotion_timeout_restarts_on_progress() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.lags = {"n2": 40_000}
 
-    def image(done: int, size: int) -> object:
-        return lambda: cluster.images.update(n2=admin_pb2.ImageProgress(done_bytes=done << 20, size_bytes=size << 20))
+    def image(done_mib: int, size_mib: int) -> object:
+        return lambda: cluster.images.update(n2=admin_pb2.ImageProgress(done_bytes=done_mib << 20, size_bytes=size_mib << 20))
 
     steps = {1: image(1, 0), 9: image(2, 0), 17: image(1, 9), 25: image(9, 9), 50: cluster.images.clear}
-    told = promoted(cluster, steps | {58: lambda: cluster.lags.update(n2=20_000), 66: cluster.lags.clear})
-    assert "waiting: node n2 receives a copy of the state: 1 of 9 MiB" in told
+    messages = promote_n2(cluster, steps | {58: lambda: cluster.lags.update(n2=20_000), 66: cluster.lags.clear})
+    assert "waiting: node n2 receives a copy of the state: 1 of 9 MiB" in messages
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.lags = {"n2": 40_000}
     with pytest.raises(ClientError, match="no progress within 10 s: node n2 receives"):
-        promoted(cluster, {1: image(1, 9)})
+        promote_n2(cluster, {1: image(1, 9)})
 
 
-def test_nobody_of_that_name() -> None:
+def test_promoting_an_unknown_node_fails() -> None:
     with pytest.raises(ClientError, match="no node 'n2'"):
-        promoted(FakeCluster.of("n1"), {})
+        promote_n2(FakeCluster.of("n1"), {})
 
 
-class ForgetsAtFirst:
+class JustStartedNode:
     """A node that was just started, and has not heard yet that it is a member."""
 
     def __init__(self, node: FakeNode, times: int) -> None:
@@ -183,24 +183,24 @@ class ForgetsAtFirst:
         return getattr(self._node, name)
 
 
-def test_a_node_that_has_not_heard_of_itself_yet_is_asked_again() -> None:
+def test_promotion_retries_a_node_that_does_not_know_its_membership_yet() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
-    time = Time({})
-    joining.promote(ForgetsAtFirst(FakeNode(cluster, "n1"), 3), "n2", 10, clock=time, sleep=time.sleep)  # type: ignore[arg-type]
+    time = FakeClock({})
+    joining.promote(JustStartedNode(FakeNode(cluster, "n1"), 3), "n2", 10, clock=time, sleep=time.sleep)  # type: ignore[arg-type]
     assert cluster.membership.voters == {"n1", "n2"}
 
 
-def test_another_refusal_is_final() -> None:
+def test_promotion_is_not_retried_after_a_permanent_error() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.refuse = refusal(errno.EINVAL, times=1, of="promote")
     with pytest.raises(ClientError, match="EINVAL"):
-        promoted(cluster, {})
+        promote_n2(cluster, {})
 
 
-def test_the_fake_refuses_as_the_cluster_does() -> None:
+def test_the_fake_cluster_refuses_a_duplicate_member() -> None:
     cluster = FakeCluster.of("n1")
-    joined = FakeNode(cluster, "n1")
+    leader = FakeNode(cluster, "n1")
     new = member("n3")
-    joined.add_member(new.name, new.incarnation, new.peer, new.client, new.admin)
+    leader.add_member(new.name, new.incarnation, new.peer, new.client, new.admin)
     with pytest.raises(ClientError, match="already a member"):
-        joined.add_member(new.name, new.incarnation, new.peer, new.client, new.admin)
+        leader.add_member(new.name, new.incarnation, new.peer, new.client, new.admin)

@@ -1,4 +1,4 @@
-"""What `keelfs up` keeps from one start to the next."""
+"""The plan that `keelfs up` stores, and reuses from one start to the next."""
 
 from __future__ import annotations
 
@@ -18,47 +18,47 @@ from keelfs.tls.contexts import own_principal, server_context
 from tests.kit.real.cluster import keelfs
 
 
-def test_a_plan_is_made_once(tmp_path: Path) -> None:
-    made = local_plan.plan(tmp_path / "d", 3)
-    assert [node.name for node in made.nodes] == ["n1", "n2", "n3"]
-    addresses = [address for node in made.nodes for address in (node.listen, node.admin, node.peer)]
+def test_a_plan_is_created_once_and_then_reused(tmp_path: Path) -> None:
+    plan = local_plan.plan(tmp_path / "d", 3)
+    assert [node.name for node in plan.nodes] == ["n1", "n2", "n3"]
+    addresses = [address for node in plan.nodes for address in (node.listen, node.admin, node.peer)]
     assert len(set(addresses)) == 9
-    assert made.url == f"keel://{made.nodes[0].listen},{made.nodes[1].listen},{made.nodes[2].listen}/main"
-    assert local_plan.plan(tmp_path / "d", 3) == local_plan.load(tmp_path / "d") == made
+    assert plan.url == f"keel://{plan.nodes[0].listen},{plan.nodes[1].listen},{plan.nodes[2].listen}/main"
+    assert local_plan.plan(tmp_path / "d", 3) == local_plan.load(tmp_path / "d") == plan
 
 
 @pytest.mark.parametrize("count", [0, 2, 4, 6, -1])
-def test_not_every_number_makes_a_cluster(tmp_path: Path, count: int) -> None:
+def test_a_local_cluster_must_have_one_three_or_five_nodes(tmp_path: Path, count: int) -> None:
     with pytest.raises(ClientError, match="1, 3 or 5 nodes"):
         local_plan.plan(tmp_path, count)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_another_number_than_before_is_refused(tmp_path: Path) -> None:
+def test_changing_the_number_of_nodes_is_refused(tmp_path: Path) -> None:
     local_plan.plan(tmp_path, 3)
     with pytest.raises(ClientError, match="a cluster of 3"):
         local_plan.plan(tmp_path, 5)
 
 
 def test_a_single_server_keeps_its_address(tmp_path: Path) -> None:
-    made = local_plan.plan(tmp_path)
-    assert (made.single, made.data(made.nodes[0])) == (True, tmp_path / "meta")
-    assert (tmp_path / "address").read_text() == f"{made.authority}\n"
-    assert local_plan.plan(tmp_path, 1) == local_plan.load(tmp_path) == made
+    plan = local_plan.plan(tmp_path)
+    assert (plan.single, plan.data(plan.nodes[0])) == (True, tmp_path / "meta")
+    assert (tmp_path / "address").read_text() == f"{plan.authority}\n"
+    assert local_plan.plan(tmp_path, 1) == local_plan.load(tmp_path) == plan
 
 
 @pytest.mark.full
 def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_path: Path) -> None:
-    """`up` took a stopped cluster's objects for those of a lost volume, and advised to delete them."""
+    """Regression: `up` mistook a stopped cluster's objects for those of a lost volume, and advised deleting them."""
     cluster, single = tmp_path / "cluster", tmp_path / "single"
-    made = local_plan.plan(cluster, 3)
+    plan = local_plan.plan(cluster, 3)
     (single / "meta").mkdir(parents=True)
     for background in ((), ("-d",)):
-        done = keelfs("up", *background, "--nodes", 1, cluster, check=False)
-        assert done.returncode == 2
-        assert "holds a cluster of 3 nodes" in done.stderr
+        process = keelfs("up", *background, "--nodes", 1, cluster, check=False)
+        assert process.returncode == 2
+        assert "holds a cluster of 3 nodes" in process.stderr
     assert {path.name for path in cluster.iterdir()} == {"cluster.json", "up.path", "up.lock", "up.log"}
-    assert local_plan.plan(cluster) == made
+    assert local_plan.plan(cluster) == plan
     with pytest.raises(ClientError, match="holds a single server"):
         local_plan.plan(single, 3)
     assert list(single.iterdir()) == [single / "meta"]
@@ -71,37 +71,39 @@ def test_a_broken_plan_is_refused(tmp_path: Path, data: bytes) -> None:
         local_plan.plan(tmp_path, 3)
 
 
-def test_certificates_and_settings_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    made = local_plan.plan(tmp_path, 3)
-    local_plan.prepare(made)
-    settings = made.settings(made.nodes[0])
+def test_prepare_creates_working_certificates_and_settings_and_is_idempotent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = local_plan.plan(tmp_path, 3)
+    local_plan.prepare(plan)
+    settings = plan.settings(plan.nodes[0])
     assert settings.tls is not None
     server_context(settings.tls)
     assert str(own_principal(settings.tls)) == "node n1"
-    made.client_tls.context()
-    monkeypatch.setenv("KEELFS_CONFIG", str(made.config))
+    plan.client_tls.context()
+    monkeypatch.setenv("KEELFS_CONFIG", str(plan.config))
     site = read_settings()
-    assert site.listen == made.authority
-    assert site.tls_files(()) == made.client_tls
+    assert site.listen == plan.authority
+    assert site.tls_files(()) == plan.client_tls
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    local_plan.prepare(made)
+    local_plan.prepare(plan)
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
-def test_a_lost_certificate_is_made_again(tmp_path: Path) -> None:
-    made = local_plan.plan(tmp_path, 3)
-    local_plan.prepare(made)
+def test_a_lost_certificate_is_recreated(tmp_path: Path) -> None:
+    plan = local_plan.plan(tmp_path, 3)
+    local_plan.prepare(plan)
     for name in ("n1.crt", "n1.key"):
-        (made.certs / name).unlink()
-    local_plan.prepare(made)
-    settings = made.settings(made.nodes[0])
+        (plan.certs / name).unlink()
+    local_plan.prepare(plan)
+    settings = plan.settings(plan.nodes[0])
     assert settings.tls is not None
     server_context(settings.tls)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_copy_is_refused_until_the_former_path_leads_to_it(tmp_path: Path, nodes: int) -> None:
-    made = local_plan.plan(former := tmp_path / "old", nodes)
+def test_a_copied_directory_is_refused_until_the_old_path_resolves_to_it(tmp_path: Path, nodes: int) -> None:
+    plan = local_plan.plan(former := tmp_path / "old", nodes)
     copy = shutil.copytree(former, tmp_path / "new")
     with pytest.raises(ClientError, match=f"was set up as {former},"):
         local_plan.plan(copy)
@@ -109,10 +111,10 @@ def test_a_copy_is_refused_until_the_former_path_leads_to_it(tmp_path: Path, nod
     with pytest.raises(ClientError, match=f"was set up as {former},"):
         local_plan.plan(copy)
     former.symlink_to(copy)
-    assert local_plan.plan(copy).url == local_plan.plan(former).url == made.url
+    assert local_plan.plan(copy).url == local_plan.plan(former).url == plan.url
 
 
-def test_down_signals_no_process_but_the_one_that_has_the_lock(tmp_path: Path) -> None:
+def test_down_signals_only_the_process_that_holds_the_lock(tmp_path: Path) -> None:
     local_plan.plan(tmp_path)
     with local_plan.locked(tmp_path), subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
         (tmp_path / "up.lock").write_text(f"{bystander.pid}\n")  # as from another PID namespace
@@ -121,7 +123,7 @@ def test_down_signals_no_process_but_the_one_that_has_the_lock(tmp_path: Path) -
     assert bystander.returncode == 0
 
 
-def test_one_process_at_a_time(tmp_path: Path) -> None:
+def test_only_one_process_can_lock_the_directory(tmp_path: Path) -> None:
     lock = tmp_path / "d" / "up.lock"
     assert processes.holder(lock) is None
     with local_plan.locked(tmp_path / "d"):
@@ -134,8 +136,8 @@ def test_one_process_at_a_time(tmp_path: Path) -> None:
 
 
 def test_ports_do_not_overlap() -> None:
-    found = free_ports(20, 3)
-    numbers = [port + offset for port in found for offset in range(3)]
+    first_ports = free_ports(20, 3)
+    numbers = [port + offset for port in first_ports for offset in range(3)]
     assert len(set(numbers)) == 60
     assert all(1024 < number < 32768 for number in numbers)
 
@@ -146,7 +148,7 @@ def test_a_users_file_named_path_is_kept(tmp_path: Path) -> None:
     assert (tmp_path / "path").read_text() == "mine"
 
 
-def test_stopping_a_copy_leaves_the_mounts_of_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_copy_does_not_unmount_the_originals_mounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = Mock(source=local_plan.plan(original := tmp_path / "old").url, mountpoint=tmp_path / "mnt")
     monkeypatch.setattr(stopping, "keelfs_mounts", lambda: [mount])
     monkeypatch.setattr(stopping, "unmount_and_store", Mock())
@@ -159,7 +161,7 @@ def test_stopping_a_copy_leaves_the_mounts_of_the_original(tmp_path: Path, monke
     assert stopping.stop(moved) == [f"the mount on {mount.mountpoint}"], "nor is one with another program's file"
 
 
-def test_stopping_a_copy_made_of_hard_links_leaves_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_hard_linked_copy_does_not_stop_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local_plan.plan(original := tmp_path / "old")
     monkeypatch.setattr(stopping, "end", Mock())
     with local_plan.locked(original):

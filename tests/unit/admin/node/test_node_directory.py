@@ -1,4 +1,4 @@
-"""Directories become nodes, whole or not at all: founding, migration, restoring, surviving alone."""
+"""A directory becomes a node's data directory atomically, when a cluster is founded, restored or recovered."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def raft_log_of(directory: Path) -> RaftLog:
     return RaftLog.open(directory, identity=identity, state_index=node_directory.state_index(directory))
 
 
-def test_an_empty_directory_is_founded(tmp_path: Path) -> None:
+def test_founding_turns_an_empty_directory_into_a_single_voter(tmp_path: Path) -> None:
     membership = node_directory.found(tmp_path / "d", N1)
     assert [(m.name, m.peer, m.voter) for m in membership.members] == [("n1", "127.0.0.1:7422", True)]
     assert node_directory.is_node(tmp_path / "d")
     assert node_settings.read(tmp_path / "d") == N1
 
 
-def test_it_is_founded_once(tmp_path: Path) -> None:
+def test_founding_a_directory_twice_is_refused(tmp_path: Path) -> None:
     node_directory.found(tmp_path, N1)
     with pytest.raises(ClientError, match="belongs to a cluster's node already"):
         node_directory.found(tmp_path, complete(name="n2", listen="127.0.0.1:1000"))
     assert node_settings.read(tmp_path) == N1
 
 
-def test_a_running_server_is_noticed_and_left_alone(tmp_path: Path) -> None:
+def test_founding_is_refused_while_a_server_uses_the_directory(tmp_path: Path) -> None:
     disk = RealDisk()
     fd = disk.lock(str(tmp_path))
     try:
@@ -57,11 +57,11 @@ def test_a_running_server_is_noticed_and_left_alone(tmp_path: Path) -> None:
     node_directory.found(tmp_path, N1)
 
 
-def test_certificates_must_fit(tmp_path: Path) -> None:
+def test_founding_refuses_certificates_that_do_not_match_the_node(tmp_path: Path) -> None:
     make_ca(tmp_path)
     make_node(tmp_path, "n2", ["127.0.0.1"])
     make_client(tmp_path, "n1")
-    refused = {
+    bad_files = {
         "n2.crt is the certificate of node n2": TlsFiles.of(tmp_path, "n2"),
         "n1.crt is the certificate of client n1": TlsFiles.of(tmp_path, "n1"),
         "No such file": TlsFiles.of(tmp_path, "n3"),
@@ -69,19 +69,19 @@ def test_certificates_must_fit(tmp_path: Path) -> None:
             f"{tmp_path}/ca.crt", str(TlsFiles.of(tmp_path, "n2").cert), str(TlsFiles.of(tmp_path, "n1").key)
         ),
     }
-    for says, files in refused.items():
-        with pytest.raises(ClientError, match=says):
+    for pattern, files in bad_files.items():
+        with pytest.raises(ClientError, match=pattern):
             node_directory.found(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420", tls=files))
     assert not (tmp_path / "d").exists()
 
 
-def test_beyond_this_machine_it_takes_certificates(tmp_path: Path) -> None:
+def test_a_non_loopback_address_requires_certificates(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="reachable from other machines"):
         node_directory.found(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420"))
     assert not (tmp_path / "d").exists()
 
 
-def test_forgetting_leaves_nothing(tmp_path: Path) -> None:
+def test_forget_leaves_the_directory_empty(tmp_path: Path) -> None:
     node_directory.join(tmp_path, N1, "11111111-1111-1111-1111-111111111111")
     assert node_directory.is_node(tmp_path)
     node_directory.forget(tmp_path)
@@ -114,9 +114,9 @@ def state_of(directory: Path) -> tuple[int, list[tuple[bytes, bytes]]]:
 
 @pytest.mark.full
 def test_an_image_is_restored_into_a_new_cluster(tmp_path: Path, image: Path) -> None:
-    read: list[int] = []
-    node_directory.restore(image, tmp_path / "d", N1, read.append)
-    assert sum(read) > 1000
+    read_sizes: list[int] = []
+    node_directory.restore(image, tmp_path / "d", N1, read_sizes.append)
+    assert sum(read_sizes) > 1000
     assert state_of(tmp_path / "d") == (7, PAIRS)
     raft_log = raft_log_of(tmp_path / "d")
     assert (raft_log.last_index, raft_log.last_term) == (9, 4)  # skipped numbers, and the members
@@ -129,7 +129,7 @@ def test_an_image_is_restored_into_a_new_cluster(tmp_path: Path, image: Path) ->
 
 
 @pytest.mark.full
-def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, image: Path) -> None:
+def test_restore_requires_an_empty_directory(tmp_path: Path, image: Path) -> None:
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / "something").touch()
     with pytest.raises(ClientError, match="not empty"):
@@ -145,18 +145,18 @@ def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, image: Path
 @pytest.mark.parametrize("where", [10, 60, 700, -20])
 def test_a_damaged_image_is_not_restored(tmp_path: Path, image: Path, where: int) -> None:
     data = bytearray(image.read_bytes())
-    whole = bytes(data)
+    intact = bytes(data)
     data[where] ^= 1
     image.write_bytes(data)
     with pytest.raises(ClientError, match="damaged"):
         node_directory.restore(image, tmp_path / "d", N1)
     assert not node_directory.is_node(tmp_path / "d")
-    image.write_bytes(whole)
+    image.write_bytes(intact)
     node_directory.restore(image, tmp_path / "d", N1)  # the same directory, with a good copy
     assert state_of(tmp_path / "d") == (7, PAIRS)
 
 
-def test_an_image_that_is_cut_short_is_not_restored(tmp_path: Path, image: Path) -> None:
+def test_a_truncated_image_is_not_restored(tmp_path: Path, image: Path) -> None:
     image.write_bytes(image.read_bytes()[:-40])
     with pytest.raises(ClientError, match="damaged"):
         node_directory.restore(image, tmp_path / "d", N1)
@@ -164,17 +164,17 @@ def test_an_image_that_is_cut_short_is_not_restored(tmp_path: Path, image: Path)
 
 
 @pytest.mark.full
-def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_restore_can_be_repeated(tmp_path: Path, image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Killed(BaseException):
         pass
 
     def killed(*_: object, **__: object) -> Any:
         raise Killed
 
-    for at_state in (killed, lambda size: None):  # while it writes the state, then before it writes the log
+    for advance in (killed, lambda size: None):  # while it writes the state, then before it writes the log
         monkeypatch.setattr(node_directory, "found_cluster", killed)
         with pytest.raises(Killed):
-            node_directory.restore(image, tmp_path / "d", N1, advance=at_state)
+            node_directory.restore(image, tmp_path / "d", N1, advance=advance)
         assert (tmp_path / "d" / node_directory.UNFINISHED_NAME).exists()
         assert not node_directory.is_node(tmp_path / "d")
     monkeypatch.undo()
@@ -182,17 +182,17 @@ def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, image: Path, mo
     assert state_of(tmp_path / "d") == (7, PAIRS)
 
 
-def test_no_file_is_made_where_there_is_none(tmp_path: Path) -> None:
+def test_restoring_a_missing_image_creates_no_files(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="no such file"):
         node_directory.restore(tmp_path / "missing", tmp_path / "d", N1)
     assert list(tmp_path.iterdir()) == []
 
 
-# --- a survivor
+# --- recovery from one surviving node
 
 
-def survivor(directory: Path, entries: int) -> None:
-    """Node n2 of a cluster of three, which has lost its majority."""
+def create_survivor(directory: Path, entries: int) -> None:
+    """Create the directory of node n2 in a cluster of three that has lost its majority."""
     node_directory.join(directory, complete(name="n2", listen="127.0.0.1:200"), "11111111-1111-1111-1111-111111111111")
     identity = load_identity(RealDisk(), str(directory))
     assert identity is not None
@@ -207,34 +207,38 @@ def survivor(directory: Path, entries: int) -> None:
     raft_log.close()
 
 
-def test_looking_says_what_a_survivor_has(tmp_path: Path) -> None:
-    survivor(tmp_path, 9)
-    found = node_directory.survivor_of(tmp_path)
-    assert (found.name, found.last_term, found.last_index, found.first_index, found.state_index) == ("n2", 5, 9, 1, 0)
-    assert found.membership.voters == {"n1", "n2", "n3"}
-    assert node_directory.survivor_of(tmp_path) == found  # and changes nothing
+def test_inspecting_a_survivor_reports_its_log_and_changes_nothing(tmp_path: Path) -> None:
+    create_survivor(tmp_path, 9)
+    survivor = node_directory.survivor_of(tmp_path)
+    assert (survivor.name, survivor.last_term, survivor.last_index, survivor.first_index, survivor.state_index) == (
+        "n2",
+        5,
+        9,
+        1,
+        0,
+    )
+    assert survivor.membership.voters == {"n1", "n2", "n3"}
+    assert node_directory.survivor_of(tmp_path) == survivor
 
 
-def test_a_survivor_goes_on_alone_under_another_cluster_id(tmp_path: Path) -> None:
-    survivor(tmp_path, 9)
-    was, now = node_directory.go_alone(tmp_path)
-    assert (was.last_term, was.last_index) == (5, 9)
-    assert (now.last_term, now.last_index) == (6, 11)
-    assert now.membership.voters == {"n2"}
-    assert was.identity.cluster_id != now.identity.cluster_id
-    assert was.identity.node_id == now.identity.node_id
+def test_recovery_makes_a_survivor_the_only_voter_under_a_new_cluster_id(tmp_path: Path) -> None:
+    create_survivor(tmp_path, 9)
+    before, after = node_directory.go_alone(tmp_path)
+    assert (before.last_term, before.last_index) == (5, 9)
+    assert (after.last_term, after.last_index) == (6, 11)
+    assert after.membership.voters == {"n2"}
+    assert before.identity.cluster_id != after.identity.cluster_id
+    assert before.identity.node_id == after.identity.node_id
     raft_log = raft_log_of(tmp_path)
     assert (raft_log.term, raft_log.voted_for) == (6, "n2")
     assert [entry.payload for entry in raft_log.entries(2, 1 << 20, 9)] == [b"x"] * 8
-    assert raft_log.membership == Membership(now.membership.members, 11)
+    assert raft_log.membership == Membership(after.membership.members, 11)
     raft_log.close()
 
 
 @pytest.mark.parametrize("step", ["after the identity", "after the vote"])
-def test_a_crash_in_between_leaves_what_the_same_again_completes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
-) -> None:
-    survivor(tmp_path, 9)
+def test_a_recovery_interrupted_by_a_crash_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    create_survivor(tmp_path, 9)
 
     class Killed(BaseException):
         pass
@@ -246,20 +250,20 @@ def test_a_crash_in_between_leaves_what_the_same_again_completes(
         patch.setattr(RaftLog, "save_vote" if step == "after the identity" else "append", killed)
         with pytest.raises(Killed):
             node_directory.go_alone(tmp_path)
-    assert node_directory.survivor_of(tmp_path).membership.voters == {"n1", "n2", "n3"}  # it elects nobody
-    _, now = node_directory.go_alone(tmp_path)
-    assert now.membership.voters == {"n2"}
-    assert (now.last_index, now.name) == (11, "n2")
+    assert node_directory.survivor_of(tmp_path).membership.voters == {"n1", "n2", "n3"}  # so it cannot elect itself
+    _, after = node_directory.go_alone(tmp_path)
+    assert after.membership.voters == {"n2"}
+    assert (after.last_index, after.name) == (11, "n2")
 
 
-def test_a_state_that_a_majority_found_wrong_survives_nothing(tmp_path: Path) -> None:
-    survivor(tmp_path, 3)
+def test_recovery_refuses_a_node_whose_state_has_diverged(tmp_path: Path) -> None:
+    create_survivor(tmp_path, 3)
     diverged.mark(RealDisk(), str(tmp_path), "digest of entry 2")
     with pytest.raises(ClientError, match="digest of entry 2"):
         node_directory.go_alone(tmp_path)
 
 
-def test_who_was_never_added_survives_nothing(tmp_path: Path) -> None:
+def test_recovery_refuses_a_node_that_was_never_a_member(tmp_path: Path) -> None:
     node_directory.join(tmp_path, N1, "11111111-1111-1111-1111-111111111111")
     with pytest.raises(ClientError, match="no member of its cluster"):
         node_directory.go_alone(tmp_path)

@@ -1,4 +1,4 @@
-"""node.json: what is written is read again, and what cannot be used is named."""
+"""Writing, reading and validating node.json."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from keelfs.cli.commands.server import configured
 from keelfs.metaserver.config import ServerConfig
 from keelfs.tls.contexts import TlsFiles
 
-MINE = complete(name="n1", listen="10.0.0.1:7420", insecure=True)
+SETTINGS = complete(name="n1", listen="10.0.0.1:7420", insecure=True)
 ADDRESSES = ("listen", "admin", "peer", "advertise_client", "advertise_admin", "advertise_peer")
 FLAGS = dict.fromkeys(("name", *ADDRESSES, "tls_ca", "tls_cert", "tls_key"), "")
 
 
-def test_the_gaps_are_filled() -> None:
-    assert (MINE.listen, MINE.admin, MINE.peer) == ("10.0.0.1:7420", "10.0.0.1:7421", "10.0.0.1:7422")
-    assert (MINE.told_client, MINE.told_admin, MINE.told_peer) == (MINE.listen, MINE.admin, MINE.peer)
+def test_missing_addresses_are_derived_from_the_listen_address() -> None:
+    assert (SETTINGS.listen, SETTINGS.admin, SETTINGS.peer) == ("10.0.0.1:7420", "10.0.0.1:7421", "10.0.0.1:7422")
+    assert (SETTINGS.told_client, SETTINGS.told_admin, SETTINGS.told_peer) == (SETTINGS.listen, SETTINGS.admin, SETTINGS.peer)
     assert complete(name="n1", listen="[::1]").peer == "[::1]:7422"
 
 
-def test_what_is_advertised_is_told() -> None:
-    made = complete(name="n1", listen="0.0.0.0:1000", advertise=("a:1", "b:2", "c:3"))
-    assert (made.told_client, made.told_admin, made.told_peer) == ("a:1", "b:2", "c:3")
-    member = made.member("x")
+def test_advertised_addresses_replace_the_listen_addresses_in_the_membership() -> None:
+    settings = complete(name="n1", listen="0.0.0.0:1000", advertise=("a:1", "b:2", "c:3"))
+    assert (settings.told_client, settings.told_admin, settings.told_peer) == ("a:1", "b:2", "c:3")
+    member = settings.member("x")
     assert (member.client, member.admin, member.peer) == ("a:1", "b:2", "c:3")
 
 
@@ -47,26 +47,26 @@ def test_what_is_advertised_is_told() -> None:
         "is not an address": {"advertise": ("", "http://x", "")},
     }.items(),
 )
-def test_what_no_member_can_have(says: str, given: dict[str, Any]) -> None:
+def test_invalid_names_and_addresses_are_usage_errors(says: str, given: dict[str, Any]) -> None:
     with pytest.raises(ClientError, match=re.escape(says)) as raised:
         complete(**{"name": "n1", "listen": "10.0.0.1:7420", **given})
     assert raised.value.exit_code == 2
 
 
-def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
-    made = complete(name="n1", listen="h:1", advertise=("a:1", "", ""), tls=TlsFiles("ca", "/c", "/k"))
-    node_settings.write(tmp_path / "d", made)
-    assert node_settings.read(tmp_path / "d") == made
-    assert made.tls == TlsFiles(f"{os.getcwd()}/ca", "/c", "/k")
+def test_settings_round_trip_through_node_json(tmp_path: Path) -> None:
+    settings = complete(name="n1", listen="h:1", advertise=("a:1", "", ""), tls=TlsFiles("ca", "/c", "/k"))
+    node_settings.write(tmp_path / "d", settings)
+    assert node_settings.read(tmp_path / "d") == settings
+    assert settings.tls == TlsFiles(f"{os.getcwd()}/ca", "/c", "/k")
     assert [path.name for path in (tmp_path / "d").iterdir()] == ["node.json"]
 
 
-def test_there_may_be_none(tmp_path: Path) -> None:
+def test_reading_missing_settings_returns_none(tmp_path: Path) -> None:
     assert node_settings.read(tmp_path) is None
     assert node_settings.read(tmp_path / "missing") is None
 
 
-def good() -> dict[str, Any]:
+def valid_document() -> dict[str, Any]:
     return {"format": 1, "name": "n1", "listen": "h:1", "admin": "h:2", "peer": "h:3"}
 
 
@@ -76,25 +76,25 @@ def good() -> dict[str, Any]:
         "not JSON": b"{",
         "not JSON (": b"\xff\xfe",
         "not a JSON object": b"[1]",
-        "format is 2": json.dumps(good() | {"format": 2}).encode(),
+        "format is 2": json.dumps(valid_document() | {"format": 2}).encode(),
         "format is None": b"{}",
-        "'admim' is not a setting": json.dumps(good() | {"admim": "h:1"}).encode(),
-        "'name' must be text": json.dumps(good() | {"name": 5}).encode(),
-        "'insecure' must be true or false": json.dumps(good() | {"insecure": "no"}).encode(),
-        "'peer' is missing": json.dumps({k: v for k, v in good().items() if k != "peer"}).encode(),
-        "'listen': 'h:99999'": json.dumps(good() | {"listen": "h:99999"}).encode(),
-        "TLS needs the CA's certificate": json.dumps(good() | {"tls_ca": "/ca"}).encode(),
-        "is not a node name": json.dumps(good() | {"name": "../n"}).encode(),
+        "'admim' is not a setting": json.dumps(valid_document() | {"admim": "h:1"}).encode(),
+        "'name' must be text": json.dumps(valid_document() | {"name": 5}).encode(),
+        "'insecure' must be true or false": json.dumps(valid_document() | {"insecure": "no"}).encode(),
+        "'peer' is missing": json.dumps({k: v for k, v in valid_document().items() if k != "peer"}).encode(),
+        "'listen': 'h:99999'": json.dumps(valid_document() | {"listen": "h:99999"}).encode(),
+        "TLS needs the CA's certificate": json.dumps(valid_document() | {"tls_ca": "/ca"}).encode(),
+        "is not a node name": json.dumps(valid_document() | {"name": "../n"}).encode(),
     }.items(),
 )
-def test_what_people_broke_is_named(tmp_path: Path, says: str, data: bytes) -> None:
+def test_each_mistake_in_node_json_is_explained(tmp_path: Path, says: str, data: bytes) -> None:
     (tmp_path / "node.json").write_bytes(data)
     with pytest.raises(ClientError, match=re.escape(says)) as raised:
         node_settings.read(tmp_path)
     assert raised.value.exit_code == 2
 
 
-# --- what `keelfs server` makes of it
+# --- how `keelfs server` combines node.json with its flags
 
 
 def config(directory: Path, insecure: bool | None = None, **flags: str) -> ServerConfig:
@@ -102,9 +102,15 @@ def config(directory: Path, insecure: bool | None = None, **flags: str) -> Serve
 
 
 def test_a_node_needs_no_flags(tmp_path: Path) -> None:
-    node_settings.write(tmp_path, MINE)
-    found = config(tmp_path)
-    assert (found.name, found.listen, found.admin, found.peer_listen, found.insecure) == (
+    node_settings.write(tmp_path, SETTINGS)
+    server_config = config(tmp_path)
+    assert (
+        server_config.name,
+        server_config.listen,
+        server_config.admin,
+        server_config.peer_listen,
+        server_config.insecure,
+    ) == (
         "n1",
         "10.0.0.1:7420",
         "10.0.0.1:7421",
@@ -113,28 +119,39 @@ def test_a_node_needs_no_flags(tmp_path: Path) -> None:
     )
 
 
-def test_a_flag_counts_more(tmp_path: Path) -> None:
-    node_settings.write(tmp_path, MINE)
-    found = config(tmp_path, listen="127.0.0.1:99", peer="127.0.0.1:5", insecure=False, tls_ca="a", tls_cert="b", tls_key="c")
-    assert (found.listen, found.admin, found.peer_listen) == ("127.0.0.1:99", "127.0.0.1:100", "127.0.0.1:5")
-    assert not found.insecure
-    assert found.tls == TlsFiles("a", "b", "c")
+def test_flags_override_node_json(tmp_path: Path) -> None:
+    node_settings.write(tmp_path, SETTINGS)
+    server_config = config(
+        tmp_path, listen="127.0.0.1:99", peer="127.0.0.1:5", insecure=False, tls_ca="a", tls_cert="b", tls_key="c"
+    )
+    assert (server_config.listen, server_config.admin, server_config.peer_listen) == (
+        "127.0.0.1:99",
+        "127.0.0.1:100",
+        "127.0.0.1:5",
+    )
+    assert not server_config.insecure
+    assert server_config.tls == TlsFiles("a", "b", "c")
 
 
 def test_a_single_node_uses_the_sites_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "keelfs.cli.commands.server.settings", lambda: NodeSettings(name="", listen="127.0.0.1:5000", admin="", peer="")
     )
-    found = config(tmp_path)
-    assert (found.name, found.listen, found.admin, found.peer_listen) == ("", "127.0.0.1:5000", "127.0.0.1:5001", None)
+    server_config = config(tmp_path)
+    assert (server_config.name, server_config.listen, server_config.admin, server_config.peer_listen) == (
+        "",
+        "127.0.0.1:5000",
+        "127.0.0.1:5001",
+        None,
+    )
 
 
-def test_half_of_tls_is_refused(tmp_path: Path) -> None:
+def test_incomplete_tls_flags_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="belong together"):
         config(tmp_path, tls_ca="ca")
 
 
-def test_nothing_starts_on_an_unfinished_restore(tmp_path: Path) -> None:
+def test_a_server_refuses_to_start_on_an_unfinished_restore(tmp_path: Path) -> None:
     (tmp_path / "restore.unfinished").touch()
-    with pytest.raises(ClientError, match="a restore that has not ended"):
+    with pytest.raises(ClientError, match="an unfinished restore"):
         config(tmp_path)

@@ -1,4 +1,4 @@
-"""What `keelfs status` and the dashboard say that a volume would lose."""
+"""How `keelfs status` and the dashboard report the data that a volume would lose in a disaster."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def mirror(**fields: Any) -> KnownMirror:
     return KnownMirror(**{"cluster": "far", "has_reported": True, "own_store": True, "covers": ["*"]} | fields)
 
 
-def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
-    told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
-    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
+def view_with(*mirrors: KnownMirror, **status: Any) -> ClusterView:
+    backup_status = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
+    reply = StatusReply(backup=backup_status, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
     backups = protection.of_status(reply)
     assert backups is not None
     view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
@@ -53,10 +53,12 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ),
     ],
 )
-def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
-    view = seen(*mirrors)
-    assert [(one.site_loss_text, one.note) for one in view.every_backup] == [(lost, note)]
-    assert len(judge(view).problems) == sum(7200_000 in (one.silent_ms, one.lag_ms) for one in mirrors)
+def test_the_reported_site_loss_depends_on_the_best_mirror(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
+    view = view_with(*mirrors)
+    assert [(backup.site_loss_text, backup.note) for backup in view.every_backup] == [(lost, note)]
+    assert len(judge(view).problems) == sum(
+        7200_000 in (known_mirror.silent_ms, known_mirror.lag_ms) for known_mirror in mirrors
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,13 +72,13 @@ def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str,
         ({"own_store": False, "covers": [], "silent_ms": 61_000}, "ok", "mirror-late"),
     ],
 )
-def test_the_source_judges_its_mirrors(fields: dict[str, Any], level: str, kind: str) -> None:
-    verdict = judge(seen(mirror(**fields)))
+def test_the_sources_health_reflects_the_problems_of_its_mirrors(fields: dict[str, Any], level: str, kind: str) -> None:
+    verdict = judge(view_with(mirror(**fields)))
     assert (verdict.level, [finding.kind for finding in (*verdict.problems, *verdict.warnings)]) == (level, [kind])
 
 
-def test_without_backups_only_a_mirror_keeps_anything() -> None:
-    [alone], [mirrored] = seen(**NO_BACKUPS).every_backup, seen(mirror(lag_ms=5000), **NO_BACKUPS).every_backup
+def test_without_backups_only_a_mirror_limits_the_loss() -> None:
+    [alone], [mirrored] = view_with(**NO_BACKUPS).every_backup, view_with(mirror(lag_ms=5000), **NO_BACKUPS).every_backup
     assert (alone.server_loss_text, alone.site_loss_text) == ("everything", "everything")
     assert (mirrored.server_loss_text, mirrored.site_loss_text) == ("what the mirror lacks", "the last 5 s")
 
@@ -92,12 +94,12 @@ def test_without_backups_only_a_mirror_keeps_anything() -> None:
         {"intended_store": "s3://own"},
     ],
 )
-def test_a_volume_whose_backups_have_a_problem_is_never_green(status: dict[str, Any]) -> None:
-    view = seen(**status)
+def test_any_backup_problem_degrades_the_health(status: dict[str, Any]) -> None:
+    view = view_with(**status)
     assert view.every_backup[0].error
     assert advice.health(view).level == "degraded"
 
 
-def test_the_dashboard_has_nothing_to_do_only_once_a_backup_is_complete() -> None:
-    assert advice.health(seen()).advice == "Nothing to do."
-    assert advice.health(seen(has_state=False)).level == "unknown"
+def test_the_dashboard_reports_unknown_health_until_a_backup_is_complete() -> None:
+    assert advice.health(view_with()).advice == "Nothing to do."
+    assert advice.health(view_with(has_state=False)).level == "unknown"

@@ -1,4 +1,4 @@
-"""What the commands make of a move's phases. tests/system/cluster/test_moves.py has real servers."""
+"""How the commands handle the phases of a move. tests/system/cluster/test_moves.py uses real servers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def status(phase: Phase, group: int, other_group: int = 0) -> MoveStatus:
 
 
 @pytest.mark.parametrize(("phase", "target"), [(Phase.COPYING, 3), (Phase.PAUSED, 3), (Phase.ARRIVED, 1)])
-def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
+def test_a_repeated_drain_keeps_the_target_of_a_move_in_progress(
     monkeypatch: pytest.MonkeyPatch, phase: Phase, target: int
 ) -> None:
     client = Mock()
@@ -33,7 +33,7 @@ def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
 
 @pytest.mark.parametrize(("was_marked", "state"), [(False, "gets new volumes again"), (True, "still gets no new volumes")])
 @pytest.mark.parametrize("failing", ["own_volumes", "move_status"])
-def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool, state: str) -> None:
+def test_a_failed_drain_leaves_the_draining_flag_unchanged(failing: str, was_marked: bool, state: str) -> None:
     client = Mock()
     client.of_group.return_value = client
     client.groups.return_value = [RaftGroup(number=1, answers=True), RaftGroup(number=2, draining=was_marked)]

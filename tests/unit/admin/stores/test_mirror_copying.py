@@ -1,4 +1,4 @@
-"""The process that fills a mirror's own store: killed and begun anew, with damage, with garbage."""
+"""The process that copies data into a mirror's own store: restarts, damaged objects, and garbage collection."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ BLOCK = 64 << 10
 
 
 class Mirror:
-    """What the worker asks of a mirror, and what it was told."""
+    """A fake admin client of a mirror, which records the worker's reports."""
 
     def __init__(self, home: Path, group: int = 1) -> None:
         self.group = group
         self.groups = {group: self}
-        self.name, self.id, self.moves = "v", 1, 0  # of its volume; without a name, it has none
+        self.name, self.id, self.moves = "v", 1, 0  # of its volume; an empty name means no volume
         self.placed: list[str] = []
         self.unlisted: list[str] = []
         self.source, self.own = LocalDir(home / "source"), LocalDir(home / "own")
         self.used: dict[int, int] = {}
         self.pending_deletions: set[int] = set()
-        self.came: list[int] = []
+        self.arrived: list[int] = []
         self.missed = False
         self.index = 10
         self.reports: list[Any] = []
@@ -63,7 +63,7 @@ class Mirror:
                 object_key(self.name, number, index, length), (b"x" * length, data[length:]) if damaged else (data,)
             )
         self.used[number] = size
-        self.came.append(number)
+        self.arrived.append(number)
         self.index += 1
 
     def own_volumes(self) -> list[Any]:
@@ -78,17 +78,17 @@ class Mirror:
         return self.groups
 
     def add_group(self, name: str = "") -> Mirror:
-        """A second Raft group, with the same stores."""
+        """Add a second Raft group with the same stores."""
         other = self.groups[2] = Mirror(Path(self.own.url.removeprefix("file://")).parent, 2)
         other.groups, other.name, other.id = self.groups, name, 2
         return other
 
-    def give(self, other: Mirror) -> None:
-        """Move the volume."""
+    def move_volume_to(self, other: Mirror) -> None:
+        """Move the volume to another Raft group."""
         other.name, other.id, other.moves, other.used = self.name, self.id, self.moves + 1, self.used
         self.name, self.used = "", {}
 
-    def kept(self, prefix: str = "v") -> list[int]:
+    def stored_slices(self, prefix: str = "v") -> list[int]:
         """The slices in the mirror's store."""
         return sorted(int(info.key.split("/")[-1].split("_")[0]) for info in self.own.list(f"{prefix}/chunks/"))
 
@@ -103,19 +103,19 @@ class Mirror:
         yield piece
 
     def mirror_arrived(self, after: int) -> changelog_pb2.ArrivedReply:
-        reply = changelog_pb2.ArrivedReply(position=100 + len(self.came), store=self.store, only=self.only, group=self.group)
+        reply = changelog_pb2.ArrivedReply(position=100 + len(self.arrived), store=self.store, only=self.only, group=self.group)
         if after < 100 or self.missed:
             reply.missed = True
             return reply
-        for number in self.came[after - 100 :]:
+        for number in self.arrived[after - 100 :]:
             reply.slices.append(number)
             reply.sizes.append(self.used.get(number, 5))
             reply.volumes.append(self.id)
         reply.source_index, reply.source_ns = self.index, self.index * 10
         return reply
 
-    def mirror_copied(self, told: changelog_pb2.CopyReport) -> None:
-        self.reports.append(told)
+    def mirror_copied(self, report: changelog_pb2.CopyReport) -> None:
+        self.reports.append(report)
 
     def worker(self, threads: int = 2, **options: Any) -> MirrorCopier:
         return MirrorCopier(self, pace=Pace(0), threads=threads, **options)  # type: ignore[arg-type]
@@ -132,7 +132,7 @@ def mirror(tmp_path: Path) -> Mirror:
     return Mirror(tmp_path)
 
 
-def test_a_killed_worker_goes_on_where_it_was(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restarted_worker_copies_only_the_remaining_blocks(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(1, 40):
         mirror.write(number, [7, BLOCK, 3 * BLOCK + 1][number % 3])
     blocks = len(list(mirror.source.list("v/")))
@@ -148,14 +148,14 @@ def test_a_killed_worker_goes_on_where_it_was(mirror: Mirror, monkeypatch: pytes
 
     monkeypatch.setattr(mirror_copying, "copy_block", copy_or_die)
     with pytest.raises(KeyboardInterrupt):
-        mirror.worker(threads=1).once()  # two would begin their blocks in either order
-    assert not any(told.data_index for told in mirror.reports)
+        mirror.worker(threads=1).once()  # two threads could copy blocks out of order
+    assert not any(report.data_index for report in mirror.reports)
     monkeypatch.setattr(mirror_copying, "copy_block", real)
-    there = len(list(mirror.own.list("v/chunks/")))
-    assert 0 < there < blocks
+    already_copied = len(list(mirror.own.list("v/chunks/")))
+    assert 0 < already_copied < blocks
     assert copied == sorted(copied, key=lambda key: int(key.split("/")[-1].split("_")[0]))  # oldest first
-    done = mirror.worker().once()
-    assert done.blocks == blocks - there  # nothing twice
+    outcome = mirror.worker().once()
+    assert outcome.blocks == blocks - already_copied  # nothing twice
     assert mirror.is_whole()
     assert sharing.last_shared(mirror.own, "v") == 3
     assert (mirror.reports[-1].data_index, mirror.reports[-1].pending_bytes) == (mirror.index, 0)
@@ -167,13 +167,13 @@ def test_later_data_is_copied_and_reported(mirror: Mirror) -> None:
     worker = mirror.worker()
     worker.once()
     mirror.write(2, 2 * BLOCK)
-    mirror.came.append(77)  # written and removed before anybody looked
+    mirror.arrived.append(77)  # written and removed between two polls
     assert worker.catch_up()
     assert mirror.is_whole()
     assert (mirror.reports[-1].data_index, mirror.reports[-1].lost_blocks) == (mirror.index, 0)
-    said = len(mirror.reports)
+    report_count = len(mirror.reports)
     assert worker.catch_up()
-    assert len(mirror.reports) == said  # nothing new
+    assert len(mirror.reports) == report_count  # nothing new
     mirror.missed = True
     assert not worker.catch_up()
     mirror.store = ""
@@ -181,18 +181,18 @@ def test_later_data_is_copied_and_reported(mirror: Mirror) -> None:
         worker.catch_up()
 
 
-def test_damage_at_the_source_is_told_and_not_copied(mirror: Mirror) -> None:
+def test_damaged_source_objects_are_reported_and_not_copied(mirror: Mirror) -> None:
     mirror.write(1, 10)
     mirror.write(2, 20, damaged=True)
     mirror.write(3, 30)
     mirror.source.delete([object_key("v", 3, 0, 30)])
-    done = mirror.worker().once()
-    assert done.lost == (object_key("v", 2, 0, 20), object_key("v", 3, 0, 30))
+    outcome = mirror.worker().once()
+    assert outcome.lost == (object_key("v", 2, 0, 20), object_key("v", 3, 0, 30))
     assert [info.key for info in mirror.own.list("v/")] == [object_key("v", 1, 0, 10)]
     assert (mirror.reports[-1].lost_blocks, mirror.reports[-1].data_index) == (2, mirror.index)
 
 
-def test_a_volume_is_incomplete_from_the_loss_of_a_new_block_until_a_check_finds_it(mirror: Mirror) -> None:
+def test_a_lost_block_marks_its_volume_incomplete_until_a_check_finds_it(mirror: Mirror) -> None:
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
@@ -231,16 +231,16 @@ def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, m
         assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == expected
 
 
-def test_more_than_fits_into_one_look(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_continues_past_the_batch_limit(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_copying, "SLICES_MAX", 3)
     for number in range(1, 9):
         mirror.write(number, number)
     mirror.write(9, 9, damaged=True)
-    for number in (1, 2, 3):  # as many as one look takes: it goes on behind them
+    for number in (1, 2, 3):  # a whole batch is lost, and the scan must continue after it
         mirror.source.delete([object_key("v", number, 0, number)])
-    done = mirror.worker().once()
-    assert (done.blocks, len(done.lost)) == (5, 4)
-    assert [told.data_index for told in mirror.reports if told.data_index] == [mirror.index]
+    outcome = mirror.worker().once()
+    assert (outcome.blocks, len(outcome.lost)) == (5, 4)
+    assert [report.data_index for report in mirror.reports if report.data_index] == [mirror.index]
 
 
 def test_a_deep_check_replaces_damaged_objects(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,27 +251,27 @@ def test_a_deep_check_replaces_damaged_objects(mirror: Mirror, monkeypatch: pyte
     key = object_key("v", 4, 0, 10)
     mirror.own.put(key, (b"?" * len(mirror.own.get(key)),))
     assert mirror.worker().once().blocks == 0
-    done = mirror.worker(deep=True).once()
-    assert (done.blocks, done.there) == (1, 4)
+    outcome = mirror.worker(deep=True).once()
+    assert (outcome.blocks, outcome.there) == (1, 4)
     assert mirror.is_whole()
 
 
-def test_data_of_other_volumes_is_left_alone(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_of_volumes_that_are_not_selected_is_not_copied(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     mirror.write(1, 10)
     mirror.only = ["w"]
-    asked = []
-    monkeypatch.setattr(mirror, "own_volumes", lambda real=mirror.own_volumes: asked.append(1) or real())  # type: ignore[misc]
+    calls = []
+    monkeypatch.setattr(mirror, "own_volumes", lambda real=mirror.own_volumes: calls.append(1) or real())  # type: ignore[misc]
     worker = mirror.worker()
     assert worker.once().blocks == 0
     mirror.write(2, 10)
     assert worker.catch_up()
-    assert (len(asked), mirror.reports[-1].data_index) == (1, mirror.index)
+    assert (len(calls), mirror.reports[-1].data_index) == (1, mirror.index)
     mirror.only = []
     with pytest.raises(Replacement):
         worker.catch_up()
 
 
-def test_nobody_waits_at_the_former_address_of_a_store(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_waiting_worker_is_replaced_when_the_store_address_changes(mirror: Mirror, tmp_path: Path) -> None:
     def readdress(_: float) -> None:
         assert mirror.source.url != f"file://{tmp_path}/new"
         mirror.source = LocalDir(tmp_path / "new")
@@ -285,36 +285,36 @@ def test_nobody_waits_at_the_former_address_of_a_store(mirror: Mirror, tmp_path:
 
 
 def test_an_empty_store_at_the_sources_address_does_not_make_the_mirror_complete(mirror: Mirror, tmp_path: Path) -> None:
-    """The source would say that nothing is lost with its site, and the mirror would agree to its promotion."""
+    """Otherwise the source would report that losing its site loses nothing, and the mirror would allow its promotion."""
     worker = mirror.worker(patient=True, sleep=lambda _: setattr(mirror, "name", ""))
     worker.once()
-    copied = mirror.index
+    copied_index = mirror.index
     mirror.write(1, 10)
     (tmp_path / "source" / "v").rename(tmp_path / "not mounted")
     with pytest.raises(ObjectStoreError, match="it is not the source's store"):
         mirror.worker().once()
     with pytest.raises(Replacement):  # it waits, until the volume turns out to be destroyed
         worker.catch_up()
-    assert max(told.data_index for told in mirror.reports) == copied
+    assert max(report.data_index for report in mirror.reports) == copied_index
 
 
-def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_worker_retries_an_unreachable_store_with_backoff(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     (tmp_path / "source").rename(tmp_path / "gone")
     with pytest.raises(ObjectStoreError):
         mirror.worker().once()
-    slept: list[float] = []
+    delays_s: list[float] = []
 
     def sleep(seconds: float) -> None:
-        slept.append(seconds)
-        if len(slept) == 3:
+        delays_s.append(seconds)
+        if len(delays_s) == 3:
             (tmp_path / "gone").rename(tmp_path / "source")
 
     assert mirror.worker(patient=True, sleep=sleep).once().blocks == 1
-    assert slept == [0.5, 1.0, 2.0]
+    assert delays_s == [0.5, 1.0, 2.0]
 
 
-def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_is_removed_only_after_a_delay(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     for number in range(1, 7):
@@ -325,7 +325,7 @@ def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monke
     mirror.pending_deletions.add(6)  # the source's clients have not deleted it yet
     assert worker.remove_garbage() == 0
     now_s[0] = mirror_copying.DELAY_S + 1
-    mirror.used[5] = 10  # which cannot be, and then is no reason to lose data
+    mirror.used[5] = 10  # impossible in practice, but it still must not lose data
     assert worker.remove_garbage() == 1
     assert [info.key.split("/")[-1] for info in mirror.own.list("v/chunks/")] == [f"{n}_0_10" for n in (1, 2, 3, 5, 6)]
     del mirror.used[1]
@@ -347,12 +347,12 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check_hourly(*groups: Mirror) -> None:
-    for one in groups:
-        one.worker().look_again(lambda one=one: nullcontext(one))  # type: ignore[misc,arg-type]
+    for group in groups:
+        group.worker().look_again(lambda group=group: nullcontext(group))  # type: ignore[misc,arg-type]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_nothing_is_removed_when_the_source_cannot_be_asked(mirror: Mirror, tmp_path: Path) -> None:
+def test_nothing_is_removed_while_the_source_store_is_unreachable(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
@@ -369,7 +369,7 @@ def test_a_former_owner_removes_nothing_that_another_cluster_owns_in_its_store(m
     ownership.write(mirror.own, "v", ownership.Owner("lender", "u"))
     mirror.name, mirror.used = "", {}  # the volume that had borrowed these objects is destroyed
     check_hourly(mirror)
-    assert mirror.kept() == [1]
+    assert mirror.stored_slices() == [1]
 
 
 @pytest.mark.usefixtures("at_once")
@@ -379,7 +379,7 @@ def test_two_former_owners_of_one_bucket_do_not_remove_each_others_copies(mirror
     ownership.write(other.source, "w", ownership.Owner("other", "u"))
     other.write(1, 10)
     check_hourly(other, mirror)
-    assert mirror.kept("w") == [1]
+    assert mirror.stored_slices("w") == [1]
     mirror_store.mark(mirror.own, "other")
     mirror_store.require_no_other(mirror.own, other.own_volumes())
     with pytest.raises(ClientError, match=r"another mirror \(other\)"):
@@ -387,7 +387,7 @@ def test_two_former_owners_of_one_bucket_do_not_remove_each_others_copies(mirror
 
 
 def test_a_volume_that_lives_in_the_mirrors_store_does_not_count_as_copied(mirror: Mirror) -> None:
-    """As when a dump or a backup from before a switchover is loaded after it."""
+    """This happens when a dump or a backup from before a switchover is loaded after it."""
     mirror.source = mirror.own
     mirror.write(1, 10)
     mirror.worker().once()
@@ -395,7 +395,7 @@ def test_a_volume_that_lives_in_the_mirrors_store_does_not_count_as_copied(mirro
     assert mirror.reports[-1].incomplete == [mirror.id]
 
 
-def test_volumes_that_move_into_one_store_are_each_read_from_their_own_former_one(
+def test_volumes_moving_to_one_store_are_each_read_from_their_former_store(
     mirror: Mirror, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mirror.write(1, 10)
@@ -411,7 +411,7 @@ def test_volumes_that_move_into_one_store_are_each_read_from_their_own_former_on
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_volume_with_another_store_at_this_site_is_copied_and_cleaned_there(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_volume_with_its_own_site_store_is_copied_and_collected_there(mirror: Mirror, tmp_path: Path) -> None:
     mirror.store = LocalDir(tmp_path / "main").url
     mirror.site_stores = {mirror.store: mirror.own.url}
     mirror.write(1, 10)
@@ -419,22 +419,22 @@ def test_a_volume_with_another_store_at_this_site_is_copied_and_cleaned_there(mi
     check_hourly(mirror)
     del mirror.used[1]
     check_hourly(mirror)
-    assert mirror.kept() == [2]
+    assert mirror.stored_slices() == [2]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_the_lost_store_of_a_destroyed_volume_holds_back_no_other_garbage(mirror: Mirror, tmp_path: Path) -> None:
+def test_the_lost_store_of_a_destroyed_volume_does_not_block_gc(mirror: Mirror, tmp_path: Path) -> None:
     mirror_store.note_prefixes(mirror.own, 1, {"old": f"file://{tmp_path}/gone"})
     mirror.write(1, 10)
     check_hourly(mirror)
     mirror.used.clear()
     check_hourly(mirror)
-    assert mirror.kept() == []
+    assert mirror.stored_slices() == []
 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("name", ["w", "v"])
-def test_a_group_keeps_the_objects_of_another_also_below_a_prefix_that_was_its_own(mirror: Mirror, name: str) -> None:
+def test_gc_keeps_another_groups_objects_even_under_a_reused_prefix(mirror: Mirror, name: str) -> None:
     other = mirror.add_group()
     mirror.write(1, 10)
     check_hourly(mirror)
@@ -442,57 +442,57 @@ def test_a_group_keeps_the_objects_of_another_also_below_a_prefix_that_was_its_o
     other.write(2, 10)
     other.write(3, 10)
     check_hourly(other, mirror)
-    assert (mirror.kept(name), 1 in mirror.kept()) == ([2, 3], False)
+    assert (mirror.stored_slices(name), 1 in mirror.stored_slices()) == ([2, 3], False)
     del other.used[2]
     check_hourly(other, mirror)
-    assert mirror.kept(name) == [3]
+    assert mirror.stored_slices(name) == [3]
     other.name, other.used = "", {}
     check_hourly(other, mirror)
-    assert mirror.kept(name) == []
+    assert mirror.stored_slices(name) == []
 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("sign", ["placed", "unlisted"])
-def test_objects_stay_while_the_groups_of_the_mirror_have_only_half_of_a_move(mirror: Mirror, sign: str) -> None:
+def test_gc_keeps_objects_while_the_mirror_has_applied_only_half_of_a_move(mirror: Mirror, sign: str) -> None:
     other, nowhere = mirror.add_group(), Mirror.__new__(Mirror)
     mirror.write(1, 10)
     mirror.write(2, 10)
     check_hourly(mirror)
-    mirror.give(nowhere)
+    mirror.move_volume_to(nowhere)
     getattr(mirror, sign).append("v")
     check_hourly(mirror, other)
-    assert mirror.kept() == [1, 2]
-    nowhere.give(other)
+    assert mirror.stored_slices() == [1, 2]
+    nowhere.move_volume_to(other)
     mirror.unlisted.clear()
     del other.used[1]
     check_hourly(mirror, other)
-    assert mirror.kept() == [2]
+    assert mirror.stored_slices() == [2]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_objects_stay_if_their_volume_moves_between_the_scans_of_two_groups(
+def test_gc_keeps_objects_whose_volume_moves_between_the_scans_of_two_groups(
     mirror: Mirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = mirror.add_group()
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
-    mirror.give(other)
+    mirror.move_volume_to(other)
     scan = other.slices_in_use
 
     def scan_after_move(*, copies: bool) -> Iterator[admin_pb2.SlicesInUsePiece]:
-        other.give(mirror)
+        other.move_volume_to(mirror)
         yield from scan(copies=copies)
-        mirror.give(other)
+        mirror.move_volume_to(other)
 
     monkeypatch.setattr(other, "slices_in_use", scan_after_move)
     with pytest.raises(ClientError, match="volume v was not at rest"):
         worker.remove_garbage()
-    assert mirror.kept() == [1]
+    assert mirror.stored_slices() == [1]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gc_keeps_objects_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     other = mirror.add_group("w")
     other.write(2, 10)
     check_hourly(other)
@@ -502,18 +502,18 @@ def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.
 
     monkeypatch.setattr(other, "own_list", down)
     check_hourly(mirror)
-    assert mirror.kept("w") == [2]
+    assert mirror.stored_slices("w") == [2]
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("at_once")
 def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    def listed(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
+    def fake_list(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
         return (ObjectInfo(object_key("v", 1, index, 10), 10, 0.0) for index in range(8000 if prefix == "v/" else 0))
 
     worker = mirror.worker()
     worker.once()
-    monkeypatch.setattr(LocalDir, "list", listed)
+    monkeypatch.setattr(LocalDir, "list", fake_list)
     monkeypatch.setattr(LocalDir, "delete", lambda *_: None)
     tracemalloc.start()
     try:
@@ -523,14 +523,14 @@ def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.Monke
         tracemalloc.stop()
 
 
-def test_two_groups_need_what_either_needs() -> None:
-    one = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
-    both = one.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
+def test_the_needed_slices_of_two_groups_are_their_union() -> None:
+    first = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
+    both = first.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
     kinds = [ObjectKind.LIVE] * 3 + [ObjectKind.QUEUED] + [ObjectKind.WRITING] * 3 + [ObjectKind.LEAKED, ObjectKind.UNKNOWN]
     assert [both.kind(number) for number in (1, 3, 1 << 20, 2, 15, 30, 51, 45, 60)] == kinds
 
 
-def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_destroyed_volumes_objects_are_removed_from_the_mirror(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     mirror.write(1, 10)
@@ -538,20 +538,22 @@ def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.M
     mirror.used.clear()
     monkeypatch.setattr(mirror, "own_volumes", list)
     worker = mirror.worker(clock=lambda: now_s[0])  # another process: it never saw the volume
-    said = len(mirror.reports)
+    report_count = len(mirror.reports)
     worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
     assert len(list(mirror.own.list("v/"))) == 1
     now_s[0] = mirror_copying.DELAY_S + 1
     worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
-    assert len(mirror.reports) == said
+    assert len(mirror.reports) == report_count
     assert not list(mirror.own.list("v/"))
 
 
-def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_promoted_mirror_copies_the_remaining_blocks_from_the_old_store(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for number in range(1, 5):
         mirror.write(number, BLOCK + number)
     mirror.store = ""
-    assert mirror.worker().once().blocks == 0  # a cluster like any other
+    assert mirror.worker().once().blocks == 0  # an ordinary cluster has nothing to copy
     settings = {"store": mirror.own.url, "far_store": mirror.source.url, "block_bytes": BLOCK, "uuid": "u"}
     volume = admin_pb2.Volume(id=1, name="v", settings_json=json.dumps(settings))
     monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
@@ -561,7 +563,9 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
 
 
 def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when the lost site becomes a mirror of the promoted one. Its backups have the changes that the promotion has lost."""
+    """This happens when the lost site becomes a mirror of the promoted site. Its backups have the changes lost in the
+    promotion.
+    """
     monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
     monkeypatch.setattr(mirror_copying, "DELAY_S", 0.0)
     ownership.write(mirror.source, "v", ownership.Owner("promoted", "u"))
@@ -574,13 +578,13 @@ def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mi
     worker = mirror.worker()
     worker.once()
     worker.remove_garbage()
-    assert mirror.kept() == [7]
+    assert mirror.stored_slices() == [7]
     sharing.withdraw(mirror.own, "v", "a" * 16)  # as `keelfs backup delete` does
     worker.remove_garbage()
-    assert mirror.kept() == []
+    assert mirror.stored_slices() == []
 
 
-def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_store_belongs_to_one_mirror_unless_it_is_adopted(mirror: Mirror, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/claimed"
     volumes: Any = mirror.own_volumes()
     take_ownership(url, "m1", volumes, adopt=False)
@@ -599,7 +603,7 @@ def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     with pytest.raises(ClientError, match="not a mirror's"):
         take_ownership(mirror.source.url, "m1", [], adopt=False)
-    take_ownership(mirror.source.url, "m1", [], adopt=True)  # of a source that was replaced
+    take_ownership(mirror.source.url, "m1", [], adopt=True)  # the store of a replaced source
 
 
 def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror: Mirror) -> None:
@@ -614,20 +618,25 @@ def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalDir, "get", get)
         assert worker.once().archived == 1
-    told = mirror.reports[-1]
-    assert (mirror.kept(), told.lost_blocks, told.incomplete, told.data_index) == ([2], 0, [mirror.id], mirror.index)
-    assert "keelfs file recall" in told.trouble
+    report = mirror.reports[-1]
+    assert (mirror.stored_slices(), report.lost_blocks, report.incomplete, report.data_index) == (
+        [2],
+        0,
+        [mirror.id],
+        mirror.index,
+    )
+    assert "keelfs file recall" in report.trouble
     worker.look_again(lambda: nullcontext(mirror))
     worker.catch_up()
-    assert (mirror.kept(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")
+    assert (mirror.stored_slices(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")
 
 
 @pytest.mark.parametrize("trouble", ["503", "have disappeared", "does not answer"])
 def test_an_idle_mirror_probes_its_store(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, trouble: str) -> None:
-    mended, get = threading.Event(), LocalDir.get
+    recovered, get = threading.Event(), LocalDir.get
 
     def faulty_get(store: LocalDir, key: str) -> bytes:
-        if mended.wait(2 * DEADLINE_S if trouble == "does not answer" else 0):
+        if recovered.wait(2 * DEADLINE_S if trouble == "does not answer" else 0):
             return get(store, key)
         raise ObjectStoreError("503", transient=True) if trouble == "503" else ObjectMissing(key)
 
@@ -639,10 +648,10 @@ def test_an_idle_mirror_probes_its_store(mirror: Mirror, monkeypatch: pytest.Mon
             wait_for(lambda: any(report.data_index for report in mirror.reports), "the first scan")
             monkeypatch.setattr(LocalDir, "get", faulty_get)
             wait_for(lambda: trouble in mirror.reports[-1].trouble, "the fault")
-            mended.set()
+            recovered.set()
             wait_for(lambda: not mirror.reports[-1].trouble, "its end")
         finally:
-            mended.set()
+            recovered.set()
             mirror.store = ""
     assert isinstance(following.exception(), Replacement)
 
@@ -668,7 +677,7 @@ IDLE = [lambda: None] * 6
 
 
 @pytest.mark.parametrize("history", ["old data", "new data", "the oldest file is removed"])
-def test_a_volume_that_vanishes_from_the_own_store_is_reported_and_copied_again(
+def test_objects_that_vanish_from_the_mirrors_store_are_reported_and_recopied(
     mirror: Mirror, tmp_path: Path, history: str
 ) -> None:
     def write() -> None:
@@ -684,13 +693,15 @@ def test_a_volume_that_vanishes_from_the_own_store_is_reported_and_copied_again(
     if history == "old data":
         write()
     follow_through(mirror, *([] if mirror.used else [write]), lose, *IDLE)
-    assert set(mirror.kept()) == set(mirror.used)
+    assert set(mirror.stored_slices()) == set(mirror.used)
     assert any("disappeared" in report.trouble and report.incomplete and report.data_index for report in mirror.reports)
     assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == ("", [])
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_removed_or_uncopyable_sample_is_no_loss(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, is_damaged: bool) -> None:
+def test_a_probed_block_that_was_deleted_or_never_copied_is_not_a_loss(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
     def remove() -> None:
         del mirror.used[1]
         mirror.own.delete([object_key("v", 1, 0, 7)])
@@ -702,7 +713,7 @@ def test_a_removed_or_uncopyable_sample_is_no_loss(mirror: Mirror, monkeypatch: 
     assert (scans.call_count, any(report.trouble for report in mirror.reports)) == (2, False)
 
 
-def test_the_volumes_take_turns_in_the_probes(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probes_rotate_through_the_volumes(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers, [first] = range(1, 6), mirror.own_volumes()
     for number in numbers:
         mirror.write(number, 7)
@@ -716,7 +727,7 @@ def test_the_volumes_take_turns_in_the_probes(mirror: Mirror, monkeypatch: pytes
     assert [call.args[0].volume for call in lacks.call_args_list] == [1, 2, 3, 4, 5, 1]
 
 
-def test_blocks_that_a_destroy_has_deleted_are_not_lost(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_deleted_by_a_volume_destroy_do_not_count_as_lost(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     worker, [volume] = mirror.worker(), mirror.own_volumes()
     worker.once()
     mirror.write(1, 7)

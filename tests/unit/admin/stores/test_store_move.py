@@ -17,7 +17,7 @@ from keelfs.admin.stores.moving import move
 from keelfs.admin.stores.store_owner import store_urls
 from keelfs.admin.volume import compaction
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands.volume import _foreign
+from keelfs.cli.commands.volume import _ownership_error
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.gateway.tree import Tree
@@ -30,7 +30,7 @@ from tests.kit.servers.local_volume import LocalVolume, local_volume
 
 
 @pytest.mark.full
-async def test_a_compaction_and_a_writer_that_outlast_a_move_go_on_in_the_new_store(
+async def test_a_running_compaction_and_writer_switch_to_the_new_store_after_a_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def write_three_slices(name: bytes) -> None:
@@ -66,9 +66,9 @@ async def write(tree: Tree, name: bytes) -> None:
 
 
 async def set_store(volume: LocalVolume, path: Path, *, force: bool = False) -> str:
-    said: list[str] = []
-    await asyncio.to_thread(move, volume.admin, "vol", f"file://{path}", said.append, force=force, settle_s=0)
-    return "\n".join(said)
+    messages: list[str] = []
+    await asyncio.to_thread(move, volume.admin, "vol", f"file://{path}", messages.append, force=force, settle_s=0)
+    return "\n".join(messages)
 
 
 async def stores_of(volume: LocalVolume) -> list[str]:
@@ -76,7 +76,7 @@ async def stores_of(volume: LocalVolume) -> list[str]:
 
 
 @pytest.mark.full
-async def test_a_store_whose_old_address_is_gone_is_followed_but_an_incomplete_copy_is_not(tmp_path: Path) -> None:
+async def test_a_relocated_store_is_accepted_but_an_incomplete_copy_is_refused(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         tree = Tree(await volume.client())
         await write(tree, b"first")
@@ -86,16 +86,16 @@ async def test_a_store_whose_old_address_is_gone_is_followed_but_an_incomplete_c
         with pytest.raises(ClientError, match=r"lacks blocks .* incomplete copy"):
             await set_store(volume, tmp_path / "copy")
         assert await stores_of(volume) == ["objects"]
-        said = await set_store(volume, tmp_path / "new")
-        assert "delete nothing there" in said
-        assert "no longer used" not in said
+        output = await set_store(volume, tmp_path / "new")
+        assert "delete nothing there" in output
+        assert "no longer used" not in output
         assert await stores_of(volume) == ["new"]
         await write(tree, b"third")
         assert len(list((tmp_path / "new").rglob("*_10000"))) == 3
 
 
 @pytest.mark.full
-async def test_the_right_address_mends_a_move_that_was_begun_with_a_wrong_one(tmp_path: Path) -> None:
+async def test_a_move_started_with_a_wrong_address_can_be_corrected(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         tree = Tree(await volume.client())
         await write(tree, b"first")
@@ -109,36 +109,38 @@ async def test_the_right_address_mends_a_move_that_was_begun_with_a_wrong_one(tm
 
 
 @pytest.mark.full
-async def test_objects_that_a_copy_shares_are_not_called_unused_after_a_move(tmp_path: Path) -> None:
+async def test_objects_shared_with_a_copy_are_not_reported_as_unused_after_a_move(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         assert "no longer used" in await set_store(volume, tmp_path / "second")
         sharing.declare(open_store(f"file://{tmp_path}/second"), "vol", "c0", 9)
-        said = await set_store(volume, tmp_path / "third")
-        assert ("no longer used" in said, "needed by a copy" in said) == (False, True)
+        output = await set_store(volume, tmp_path / "third")
+        assert ("no longer used" in output, "needed by a copy" in output) == (False, True)
 
 
-def test_a_move_waits_for_uploads_that_have_waited_for_the_store() -> None:
+def test_a_move_waits_for_uploads_that_are_blocked_on_the_store() -> None:
     backlog = activity_pb2.Mount(dirty_bytes=1, longest_store_wait_ms=3_600_000)
     client = mock.MagicMock()
-    client.mounts.side_effect = [activity_pb2.MountsReply(mounts=[one]) for one in (backlog, activity_pb2.Mount(dirty_bytes=1))]
+    client.mounts.side_effect = [
+        activity_pb2.MountsReply(mounts=[mount]) for mount in (backlog, activity_pb2.Mount(dirty_bytes=1))
+    ]
     moving.wait_for_mounts(client, "vol", pytest.fail)
     assert client.mounts.call_count == 2
 
 
-def test_a_move_says_once_for_which_mount_it_waits() -> None:
-    client, said = mock.MagicMock(), list[str]()
-    away = mock.Mock(sessions=[mock.Mock(client="west:/home", volume="vol", connected=False)])
-    client.of_volume().status.side_effect = [*[away] * 200, mock.Mock(sessions=[])]
+def test_a_move_reports_once_which_mount_it_is_waiting_for() -> None:
+    client, messages = mock.MagicMock(), list[str]()
+    disconnected = mock.Mock(sessions=[mock.Mock(client="west:/home", volume="vol", connected=False)])
+    client.of_volume().status.side_effect = [*[disconnected] * 200, mock.Mock(sessions=[])]
     with mock.patch.object(moving, "time", monotonic=lambda: 0):
-        moving.wait_for_mounts(client, "vol", said.append)
-    assert ["west:/home" in line for line in said] == [True]
+        moving.wait_for_mounts(client, "vol", messages.append)
+    assert ["west:/home" in line for line in messages] == [True]
 
 
 def volume_at(url: str) -> admin_pb2.Volume:
     return admin_pb2.Volume(name="vol", settings_json=json.dumps({"store": url, "uuid": "u"}))
 
 
-def test_a_mirror_does_not_adopt_what_may_be_the_store_of_its_source(tmp_path: Path) -> None:
+def test_a_mirror_does_not_adopt_a_store_that_may_be_its_sources(tmp_path: Path) -> None:
     store = open_store(f"file://{tmp_path}/new")
     ownership.write(store, "vol", ownership.Owner("source", "u"))
     with pytest.raises(ClientError, match="may be the source's store"):
@@ -146,10 +148,8 @@ def test_a_mirror_does_not_adopt_what_may_be_the_store_of_its_source(tmp_path: P
     assert ownership.read(store, "vol") is not None
 
 
-def test_a_store_that_does_not_tell_its_owner_keeps_the_objects_of_a_destroyed_volume(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_destroy_keeps_the_objects_if_their_owner_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "keelfs.admin.stores.store_owner.take_ownership", mock.Mock(side_effect=ObjectStoreError("503", transient=True))
     )
-    assert _foreign(mock.Mock(), volume_at(f"file://{tmp_path}"))
+    assert _ownership_error(mock.Mock(), volume_at(f"file://{tmp_path}"))

@@ -1,4 +1,6 @@
-"""Objects are adopted from a cluster that is gone, never from an existing one, and from a silent one only on request."""
+"""Objects are adopted from a cluster that is gone, never from a live cluster, and from an unreachable cluster only
+on request.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +26,10 @@ HERE = socket.gethostname()
 
 
 class Cluster:
-    """What a cluster says about itself. `error`: it says only that."""
+    """A fake admin client of a cluster. If `error` is set, `members` raises it."""
 
-    def __init__(self, name: str, store: str, uuid: str = "u1", error: ClientError | None = None, **standing: Any) -> None:
-        self.name, self.error, self.standing = name, error, standing
+    def __init__(self, name: str, store: str, uuid: str = "u1", error: ClientError | None = None, **mirror_fields: Any) -> None:
+        self.name, self.error, self.mirror_fields = name, error, mirror_fields
         settings = json.dumps({"store": store, "uuid": uuid})
         self.docs = admin_pb2.Volume(name="docs", settings_json=settings)
 
@@ -37,7 +39,7 @@ class Cluster:
         return admin_pb2.MembersReply(cluster_id=self.name, members=[admin_pb2.MemberStatus(admin=f"{self.name}:1")])
 
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
-        return changelog_pb2.MirrorStatusReply(**self.standing)
+        return changelog_pb2.MirrorStatusReply(**self.mirror_fields)
 
     def groups(self) -> list[admin_pb2.RaftGroup]:
         return [admin_pb2.RaftGroup(number=self.docs.group)] if self.docs.group else []
@@ -55,8 +57,11 @@ class Cluster:
         return self.docs
 
 
-def taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effort: Effort, **record: str) -> str:
-    """Who owns the objects after `new` wanted those of `old`, of which `other` answers at the recorded address."""
+def owner_after_claim(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effort: Effort, **record: str) -> str:
+    """Let the cluster "new" try to take the objects of the cluster "old", and return the resulting owner.
+
+    `other` is the cluster that answers at the recorded address of "old".
+    """
     url = f"file://{tmp_path}/objects"
 
     @contextmanager
@@ -66,10 +71,10 @@ def taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effor
     monkeypatch.setattr(store_owner, "admin", admin)
     store = open_store(url)
     fields = {"cluster": "old", "volume": "u1", "admins": "old:1", "host": HERE} | record
-    ownership.write(store, "docs", Owner(**fields))  # type: ignore[arg-type]  # texts all of them
+    ownership.write(store, "docs", Owner(**fields))  # type: ignore[arg-type]  # all are strings
     new = Cluster("new", url)
     with suppress(ClientError):
-        take_ownership(new, new.docs, store, effort)  # type: ignore[arg-type]  # has what it takes
+        take_ownership(new, new.docs, store, effort)  # type: ignore[arg-type]  # a fake client
     owner = ownership.read(store, "docs")
     assert owner is not None
     return owner.cluster
@@ -99,7 +104,9 @@ def denied() -> ClientError:
         ("denied", "old", "old"),
     ],
 )
-def test_who_owns_the_objects(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, what: str, by_itself: str, asked: str) -> None:
+def test_adoption_depends_on_the_old_owners_state_and_the_effort(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, what: str, by_itself: str, asked: str
+) -> None:
     url = f"file://{tmp_path}/./objects/"
     ownership.write(open_store(f"file://{tmp_path}/elsewhere"), "docs", Owner("old", "u1"))
     (tmp_path / "empty").mkdir()
@@ -116,9 +123,9 @@ def test_who_owns_the_objects(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, w
         "denied": Cluster("old", url, error=denied()),
     }[what]
     other.docs.destroyed = what.startswith("restored")
-    assert taken(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == by_itself
-    assert taken(monkeypatch, tmp_path, other, Effort.ASKED) == asked
-    assert taken(monkeypatch, tmp_path, other, Effort.FORCED) == "new"
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == by_itself
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED) == asked
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.FORCED) == "new"
 
 
 @pytest.mark.parametrize(("owner", "expected"), [("old", "old"), ("restored", "new")])
@@ -127,11 +134,11 @@ def test_a_volume_that_has_moved_to_another_raft_group_still_owns_its_objects(
 ) -> None:
     other = Cluster("group 2", f"file://{tmp_path}/objects")
     other.docs.group, other.docs.owner = 2, owner
-    assert taken(monkeypatch, tmp_path, other, Effort.ASKED) == expected
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED) == expected
 
 
-def test_an_address_that_only_another_machine_knows_says_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_owner_at_another_machines_loopback_address_requires_force(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     other = Cluster("third", f"file://{tmp_path}/objects")
-    far = {"admins": "127.0.0.1:7421", "host": "another machine"}
-    assert taken(monkeypatch, tmp_path, other, Effort.ASKED, **far) == "old"
-    assert taken(monkeypatch, tmp_path, other, Effort.FORCED, **far) == "new"
+    remote_owner = {"admins": "127.0.0.1:7421", "host": "another machine"}
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED, **remote_owner) == "old"
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.FORCED, **remote_owner) == "new"

@@ -1,4 +1,4 @@
-"""The cache on disk: its limit, the free share, processes that share a directory, and disks that hang or fail."""
+"""The disk cache: its size limit, the free space it leaves, processes that share a directory, and disks that hang or fail."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Site:
         self.now_ns += round(seconds * SECOND_NS)
 
     def read(self, disk: CacheDisk, names: str) -> str:
-        """As the disk tier does. Returns the hits."""
+        """Read one block per letter of `names`, caching each miss as the disk tier does. Return the letters that were hits."""
         hits = ""
         for name in names:
             self.wait(2)
@@ -62,20 +62,20 @@ class Site:
         return hits
 
     def warm(self, disk: CacheDisk, names: str) -> bool:
-        kept = []
+        is_cached = []
         for name in names:
             self.wait(2)
-            kept.append(disk.holds(f"v/{name}", renew=True) or disk.put(f"v/{name}", DATA))
-        return all(kept)
+            is_cached.append(disk.holds(f"v/{name}", renew=True) or disk.put(f"v/{name}", DATA))
+        return all(is_cached)
 
-    def held(self) -> str:
+    def cached_names(self) -> str:
         return "".join(sorted(path.name for path in self.directory.glob("blocks/**/*") if path.is_file()))
 
-    def plant(self, folders: int, each: int) -> None:
-        """Files without a record of them."""
+    def plant(self, folders: int, files_each: int) -> None:
+        """Create cached files that the usage record does not count."""
         for folder in range(folders):
             (top := Path(directory_of(self.directory, "id"), f"v/chunks/0/{folder}")).mkdir(parents=True)
-            for number in range(each):
+            for number in range(files_each):
                 (top / f"{number}").write_bytes(b"old")
 
 
@@ -94,10 +94,10 @@ def failing(code: int) -> Callable[..., Any]:
 # files
 
 
-def test_what_was_put_is_there(site: Site) -> None:
+def test_a_cached_block_can_be_read_opened_and_dropped(site: Site) -> None:
     disk = site.open()
     assert disk.put("v/a", (b"hel", bytearray(b"lo")))
-    assert [disk.read("v/a", *where) for where in ((), (1, 3), (-2,), (3, 1 << 62), (9,))] == [
+    assert [disk.read("v/a", *span) for span in ((), (1, 3), (-2,), (3, 1 << 62), (9,))] == [
         b"hello",
         b"ell",
         b"lo",
@@ -114,20 +114,20 @@ def test_what_was_put_is_there(site: Site) -> None:
     assert (disk.read("v/a"), disk.usage.used) == (None, 0)
 
 
-def test_too_large_is_not_kept_and_evicts_nothing(site: Site) -> None:
+def test_a_block_larger_than_the_limit_is_not_cached_and_evicts_nothing(site: Site) -> None:
     disk = site.open(1)
     site.warm(disk, "a")
     assert not disk.holds("v/b", renew=True)
     assert not disk.put("v/b", DATA * 2)
-    assert site.held() == "a"
+    assert site.cached_names() == "a"
 
 
 @pytest.mark.parametrize("code", [errno.EACCES, errno.ENOSPC, errno.EIO])
-def test_a_failed_write_leaves_nothing(site: Site, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_a_failed_write_leaves_no_file_and_no_usage(site: Site, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     disk = site.open()
     monkeypatch.setattr("keelfs.client.blocks.disk.cache_disk.write_all", failing(code))
     assert not disk.put("v/a", DATA)
-    assert (site.held(), disk.usage.used, disk.space.is_full) == ("", 0, code == errno.ENOSPC)
+    assert (site.cached_names(), disk.usage.used, disk.space.is_full) == ("", 0, code == errno.ENOSPC)
 
 
 BLOCK = BlockId("uuid", 1, 0, 3 * SEGMENT_BYTES)
@@ -135,31 +135,33 @@ OBJECT = bytes(block.encode(os.urandom(BLOCK.size), BLOCK))
 
 
 def put_segment(disk: CacheDisk, number: int, source: bytes = OBJECT) -> bool:
-    at = number * SEGMENT_BYTES
-    return disk.put_pieces("v/a", [(BLOCK.size, OBJECT[BLOCK.size :]), (at, source[at : at + SEGMENT_BYTES])], BLOCK)
+    offset = number * SEGMENT_BYTES
+    return disk.put_pieces(
+        "v/a", [(BLOCK.size, OBJECT[BLOCK.size :]), (offset, source[offset : offset + SEGMENT_BYTES])], BLOCK
+    )
 
 
-def test_pieces_cost_what_they_hold_and_become_the_object_once_it_is_intact(site: Site) -> None:
+def test_pieces_use_only_their_own_space_and_become_an_object_when_complete(site: Site) -> None:
     disk = site.open()
     assert put_segment(disk, 1)
     assert disk.read_pieces("v/a", 0, 2 * SEGMENT_BYTES) == bytes(SEGMENT_BYTES) + OBJECT[SEGMENT_BYTES : 2 * SEGMENT_BYTES]
     assert SEGMENT_BYTES < disk.usage.used < 2 * SEGMENT_BYTES
     assert put_segment(disk, 0)
     assert put_segment(disk, 2, b"x" * BLOCK.size)
-    assert site.held() == "a.pieces"
+    assert site.cached_names() == "a.pieces"
     assert put_segment(disk, 2)
     assert put_segment(disk, 0)
-    assert (site.held(), disk.read("v/a"), disk.usage.used) == ("a", OBJECT, files.pages(len(OBJECT)))
+    assert (site.cached_names(), disk.read("v/a"), disk.usage.used) == ("a", OBJECT, files.pages(len(OBJECT)))
 
 
 def test_a_whole_object_replaces_its_pieces(site: Site) -> None:
     disk = site.open()
     put_segment(disk, 1)
     assert disk.put("v/a", (OBJECT,))
-    assert (site.held(), disk.usage.used) == ("a", files.pages(len(OBJECT)))
+    assert (site.cached_names(), disk.usage.used) == ("a", files.pages(len(OBJECT)))
 
 
-def test_a_scan_in_pieces_is_no_reuse(site: Site) -> None:
+def test_reading_a_block_piece_by_piece_does_not_count_as_reuse(site: Site) -> None:
     disk = site.open(20)
     site.warm(disk, "bcdefghijklmnopqrstu")
     for number in range(3):
@@ -170,26 +172,26 @@ def test_a_scan_in_pieces_is_no_reuse(site: Site) -> None:
 # eviction
 
 
-def test_a_warm_up_evicts_the_least_recently_used_also_after_a_restart(site: Site) -> None:
+def test_a_warm_up_evicts_the_least_recently_used_block_even_after_a_restart(site: Site) -> None:
     site.warm(disk := site.open(3), "abc")
     assert site.read(disk, "a") == "a"
-    assert site.warm(again := site.open(3), "d")
-    assert (site.held(), again.usage.used) == ("acd", 3 * PAGE)
+    assert site.warm(reopened := site.open(3), "d")
+    assert (site.cached_names(), reopened.usage.used) == ("acd", 3 * PAGE)
 
 
-def test_a_checkpoint_evicts_nothing_and_gives_way_to_reads(site: Site) -> None:
+def test_written_blocks_evict_nothing_and_are_evicted_by_reads(site: Site) -> None:
     site.warm(disk := site.open(3), "ab")
     assert [disk.put(f"v/{name}", DATA, displaces=False) for name in "xy"] == [True, False]
     site.read(disk, "c")
-    assert site.held() == "abc"
+    assert site.cached_names() == "abc"
 
 
-def test_a_scan_leaves_the_working_set_and_further_passes_replace_it_in_any_process(site: Site) -> None:
+def test_one_scan_keeps_the_working_set_but_repeated_passes_replace_it(site: Site) -> None:
     site.read(disk := site.open(4), "abcdabcd")
     site.read(disk, "mnopqrstuvwxyz")
-    assert site.held() == "abcd"
+    assert site.cached_names() == "abcd"
     site.read(site.open(4), "wxyz" * 2)
-    assert site.held() == "wxyz"
+    assert site.cached_names() == "wxyz"
 
 
 @pytest.mark.parametrize("pause_s", [0, 86400])
@@ -215,16 +217,16 @@ def test_a_warm_up_waits_if_a_file_that_is_being_written_has_all_the_space(site:
     has_begun.wait()
     assert site.warm(disk, "b")
     first.join()
-    assert site.held() == "b"
+    assert site.cached_names() == "b"
 
 
-def test_files_from_the_future_are_evicted_first(site: Site) -> None:
+def test_files_with_future_timestamps_are_evicted_first(site: Site) -> None:
     disk = site.open(2)
     site.wait(1e8)
     site.warm(disk, "a")
     site.wait(-1e8)
     site.warm(disk, "bc")
-    assert site.held() == "bc"
+    assert site.cached_names() == "bc"
 
 
 @pytest.mark.full
@@ -241,7 +243,7 @@ def test_sampling_finds_the_old_files_among_many_directories(site: Site, monkeyp
     assert disk.usage.used == 400 * PAGE
 
 
-# one limit
+# a limit that processes share
 
 
 @pytest.mark.full
@@ -259,7 +261,7 @@ def test_processes_share_one_limit_whatever_their_volumes(site: Site) -> None:
             step(thread)
     site.wait(20)
     disks[0].tend()
-    assert 5 <= len(site.held()) == disks[0].usage.used // PAGE <= 10
+    assert 5 <= len(site.cached_names()) == disks[0].usage.used // PAGE <= 10
 
 
 @pytest.mark.parametrize("owner", ["", "/mnt/other"])
@@ -268,34 +270,34 @@ def test_a_second_user_with_a_smaller_limit_does_not_empty_the_cache(site: Site,
     site.read(small := site.open(2, owner=owner), "x")
     site.wait(86400)
     small.tend()
-    assert (site.held(), small.usage.limit) == ("abcdefx", 10 * PAGE)
+    assert (site.cached_names(), small.usage.limit) == ("abcdefx", 10 * PAGE)
     site.now_ns += usage.LIMIT_KEPT_NS
     for _ in range(2):
         small.tend()
         site.wait(20)
-    assert len(site.held()) == 2
+    assert len(site.cached_names()) == 2
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_mountpoint_lowers_its_own_limit_unless_another_process_needs_it(site: Site, is_shared: bool) -> None:
     other = site.open(10)
     site.warm(site.open(10, owner="/mnt"), "abcdef")
-    again = site.open(2, owner="/mnt")
-    again.tend()
+    reopened = site.open(2, owner="/mnt")
+    reopened.tend()
     if is_shared:
         other.tend()
     site.wait(20)
-    again.tend()
-    assert site.held() == ("abcdef" if is_shared else "ef")
+    reopened.tend()
+    assert site.cached_names() == ("abcdef" if is_shared else "ef")
 
 
-def test_a_stopped_process_that_holds_the_lock_stops_nobody(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stopped_process_holding_the_usage_lock_blocks_no_other_process(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(usage, "_LOCK_TRIES", 2)
     disk = site.open(3)
     with (site.directory / "usage").open() as record:
         fcntl.flock(record, fcntl.LOCK_EX)
         assert site.warm(disk, "abcd")
-        assert site.held() == "bcd"
+        assert site.cached_names() == "bcd"
     disk.tend()
     assert site.open(3).usage.used == 3 * PAGE
 
@@ -303,7 +305,7 @@ def test_a_stopped_process_that_holds_the_lock_stops_nobody(site: Site, monkeypa
 # counting
 
 
-def test_a_start_beside_many_files_reads_no_directory_and_short_lives_count_them(
+def test_startup_scans_nothing_and_short_lived_processes_continue_the_sweep(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(usage, "_STEP_ENTRIES", 25)
@@ -322,14 +324,14 @@ def test_a_start_beside_many_files_reads_no_directory_and_short_lives_count_them
     assert disk.usage.used == 122 * PAGE
 
 
-def test_no_step_of_a_sweep_is_taken_that_cannot_be_recorded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_sweep_does_not_scan_if_it_cannot_record_its_progress(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = site.open()
     (site.directory / "usage").unlink()
     monkeypatch.setattr(os, "scandir", pytest.fail)
     disk.tend()
 
 
-def test_the_sweep_repairs_what_a_killed_process_leaves(site: Site) -> None:
+def test_the_sweep_cleans_up_after_a_killed_process(site: Site) -> None:
     site.read(disk := site.open(), "a")
     top = Path(directory_of(site.directory, "id"), "v")
     disk.usage.take(f"{top}/never written", 50 * PAGE)
@@ -338,11 +340,11 @@ def test_the_sweep_repairs_what_a_killed_process_leaves(site: Site) -> None:
         (top / name).write_bytes(b"half")
         os.utime(top / name, (site.now_ns / SECOND_NS - age_s,) * 2)
     disk.tend()
-    assert (site.held(), disk.usage.used) == (".tmp-younga", 2 * PAGE)
+    assert (site.cached_names(), disk.usage.used) == (".tmp-younga", 2 * PAGE)
 
 
 @pytest.mark.parametrize("contents", [b"", b"torn", b"\xff" * 5000])
-def test_a_damaged_record_is_rebuilt(site: Site, contents: bytes) -> None:
+def test_a_damaged_usage_record_is_rebuilt(site: Site, contents: bytes) -> None:
     site.read(disk := site.open(), "abc")
     (site.directory / "usage").write_bytes(contents)
     disk.tend()
@@ -350,43 +352,43 @@ def test_a_damaged_record_is_rebuilt(site: Site, contents: bytes) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["cache", "cache/*", "cache/blocks", "cache/blocks/*/v/*"])
-def test_a_full_cache_goes_on_after_its_files_are_removed(site: Site, pattern: str) -> None:
+def test_a_full_cache_keeps_working_after_its_files_are_deleted(site: Site, pattern: str) -> None:
     site.warm(disk := site.open(3), "abcd")
     for path in list(site.directory.parent.glob(pattern)):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     disk.tend()
     assert site.directory.exists() == (pattern != "cache")
     site.read(disk, "xyz")
-    assert (site.held(), disk.usage.used) == ("xyz", 3 * PAGE)
+    assert (site.cached_names(), disk.usage.used) == ("xyz", 3 * PAGE)
     assert stat.S_IMODE(os.stat(directory_of(site.directory, "id")).st_mode) == 0o700
 
 
-# the free share
+# the share of the disk that stays free
 
 
 @pytest.mark.parametrize("scarce", ["bytes", "inodes"])
-def test_the_cache_does_not_fill_the_node_and_yields_to_others(
+def test_the_cache_shrinks_to_keep_part_of_the_disk_free(
     site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, scarce: str
 ) -> None:
     def statvfs(_: object) -> SimpleNamespace:
-        free = 100 - others - len(site.held())
+        free = 100 - used_by_others - len(site.cached_names())
         if scarce == "bytes":  # and no inodes at all, like btrfs
             return SimpleNamespace(f_frsize=PAGE, f_blocks=100, f_bavail=free, f_files=0, f_favail=0)
         return SimpleNamespace(f_frsize=PAGE, f_blocks=1000, f_bavail=1000, f_files=100, f_favail=free)
 
     monkeypatch.setattr(os, "statvfs", statvfs)
-    others, disk = 71, site.open(free=0.25)
+    used_by_others, disk = 71, site.open(free=0.25)
     assert site.warm(disk, "abcdef")
-    assert site.held() == "cdef"
-    others = 73
+    assert site.cached_names() == "cdef"
+    used_by_others = 73
     disk.tend()
-    assert (site.held(), disk.space.is_full) == ("ef", False)
-    others = 90
+    assert (site.cached_names(), disk.space.is_full) == ("ef", False)
+    used_by_others = 90
     disk.tend()
     assert not site.warm(disk, "xy")
     disk.tend()
-    assert (site.held(), disk.usage.used, disk.space.is_full, caplog.text.count("--cache-free")) == ("", 0, True, 1)
-    others = 0
+    assert (site.cached_names(), disk.usage.used, disk.space.is_full, caplog.text.count("--cache-free")) == ("", 0, True, 1)
+    used_by_others = 0
     disk.tend()
     assert (disk.space.is_full, site.warm(disk, "z")) == (False, True)
 
@@ -394,7 +396,7 @@ def test_the_cache_does_not_fill_the_node_and_yields_to_others(
 # options
 
 
-def test_the_options_are_parsed() -> None:
+def test_cache_directories_and_the_free_share_are_parsed() -> None:
     assert parse_directories("/a:b:/a") == (Path("/a"), Path("b").absolute())
     assert [parse_free_share(text) for text in ("0", "0%", "12.5%")] == [0, 0, 0.125]
     for parse, text in ((parse_directories, "/a:"), *((parse_free_share, text) for text in ("0.1", "10", "100%", "-1%"))):
@@ -429,10 +431,10 @@ class Disks:
 @pytest.fixture
 async def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Disks]:
     monkeypatch.setattr(CacheDisk, "tend", lambda _: None)
-    made = Disks(tmp_path)
-    yield made
-    made.answers.set()
-    for cache in made.opened:
+    disks = Disks(tmp_path)
+    yield disks
+    disks.answers.set()
+    for cache in disks.opened:
         cache.close()
 
 
@@ -456,7 +458,7 @@ async def test_losing_a_disk_moves_only_its_blocks(disks: Disks) -> None:
         await disks.open("b")
 
 
-async def test_a_disk_that_hangs_costs_one_timeout_and_comes_back(disks: Disks) -> None:
+async def test_a_hanging_disk_costs_one_timeout_and_is_used_again_once_it_recovers(disks: Disks) -> None:
     cache = await disks.open("a")
     calls = [cache.run("key", lambda _: disks.answers.wait()) for _ in range(40)]
     await until(lambda: not cache.disks[0].health.is_idle)
@@ -473,7 +475,9 @@ async def test_a_disk_that_hangs_costs_one_timeout_and_comes_back(disks: Disks) 
     assert await cache.run("key", lambda disk: disk.put("v/a", DATA))
 
 
-async def test_waiting_for_a_turn_is_no_timeout(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_spent_in_the_queue_does_not_count_toward_the_disk_timeout(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.client.blocks.block_cache._THREADS", 1)
     cache, turns = await disks.open("a"), threading.Semaphore(0)
     calls = [cache.run("key", lambda _: turns.acquire()) for _ in range(3 * TIMEOUT_TICKS)]
@@ -484,7 +488,7 @@ async def test_waiting_for_a_turn_is_no_timeout(disks: Disks, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS])
-async def test_a_disk_that_fails_is_out_until_a_probe_succeeds(
+async def test_a_failing_disk_is_out_of_service_until_a_probe_succeeds(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     cache, write = await disks.open("a"), mock.Mock(side_effect=failing(code))
@@ -500,14 +504,14 @@ async def test_a_disk_that_fails_is_out_until_a_probe_succeeds(
 
 
 @pytest.mark.parametrize(("key", "times", "out"), [("v/a", 5, 0), ("v/a", 20, 1), (f"v/a{UNVERIFIED}", 20, 0)])
-async def test_repeated_damage_takes_a_disk_out(disks: Disks, key: str, times: int, out: int) -> None:
+async def test_repeated_damage_takes_a_disk_out_of_service(disks: Disks, key: str, times: int, out: int) -> None:
     cache = await disks.open("a")
     await asyncio.gather(*(cache.run(key, lambda disk: disk.drop(key)) for _ in range(times)))
     disks.clock.advance(TICK_S)
     assert cache.disks_out == out
 
 
-async def test_a_client_starts_and_ends_while_its_disk_hangs(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_can_start_and_close_while_its_cache_disk_hangs(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CacheDisk, "prepare", lambda _: disks.answers.wait())
     monkeypatch.setattr("keelfs.client.blocks.block_cache.TIMEOUT_TICKS", 0.01)
     starting = asyncio.create_task(disks.open("a"))
@@ -517,7 +521,7 @@ async def test_a_client_starts_and_ends_while_its_disk_hangs(disks: Disks, monke
     assert await unless_it_hangs(disks.answers.wait) is None
 
 
-def test_commas_between_directories_do_not_put_the_cache_on_another_disk(tmp_path: Path) -> None:
+def test_comma_separated_cache_directories_are_refused_unless_the_path_exists(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="with colons"):
         parse_directories("/nvme0,/nvme1")
     (old := tmp_path / "a,/b").mkdir(parents=True)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from keelfs.client.blocks.memory import BlockMemory, BorrowedBudget, WriteBudget
 
 
-def test_an_attached_volume_gets_what_the_others_leave_but_never_nothing() -> None:
+def test_an_attached_volume_gets_the_unused_buffer_and_at_least_its_minimum() -> None:
     memory = BlockMemory(150)
     whole = WriteBudget(100, memory)
-    one, other = (BorrowedBudget(whole, memory, 10) for _ in range(2))
+    first, second = (BorrowedBudget(whole, memory, 10) for _ in range(2))
     whole.take(30)
-    one.take(70)
-    other.take(10)
-    assert (one.over, other.over) == (False, False)
-    other.take(1)
-    assert other.over
-    one.give(70)
-    other.take(59)
-    assert (other.over, whole.lent) == (False, 70)
+    first.take(70)
+    second.take(10)
+    assert (first.over, second.over) == (False, False)
+    second.take(1)
+    assert second.over
+    first.give(70)
+    second.take(59)
+    assert (second.over, whole.lent) == (False, 70)

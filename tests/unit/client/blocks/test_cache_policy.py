@@ -1,4 +1,4 @@
-"""The disk cache's policy in a simulation: which blocks stay, for the ways in which programs read data sets."""
+"""A simulation of the disk cache's eviction policy, with typical patterns of reading data sets."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class Simulation:
         self._pace_ns = round(pace_s * SECOND_NS)
         self._history: dict[str, Past] = {}
         self._pool = policy.EvictionPool()
-        self._chance = random.Random(0)
+        self._rng = random.Random(0)
 
     def hits(self, names: Iterable[str], demand: OfferReason = OfferReason.READ) -> float:
-        found = [self._access(name, demand) for name in names]
-        return sum(found) / len(found)
+        outcomes = [self._access(name, demand) for name in names]
+        return sum(outcomes) / len(outcomes)
 
     def _access(self, name: str, demand: OfferReason) -> bool:
         self.now_ns += self._pace_ns
@@ -35,7 +35,7 @@ class Simulation:
             return True
         past = Past()
         if len(self.files) == BLOCKS:
-            for sample in filter(None, map(self._look_up, self._chance.sample(list(self.files), 8))):
+            for sample in filter(None, map(self._look_up, self._rng.sample(list(self.files), 8))):
                 self._pool.offer(sample)
             past = self._history.get(name, past)
             if (victim := policy.victim(self._pool.oldest(self._look_up), demand, past, self.now_ns, SECOND_NS)) is None:
@@ -64,12 +64,12 @@ def test_a_scan_or_checkpoint_does_not_evict_the_working_set(pace_s: float, pass
     assert cache.hits(working) == 1
 
 
-def test_reading_what_was_prefetched_is_still_one_scan() -> None:
+def test_prefetching_and_then_reading_a_block_counts_as_one_use() -> None:
     cache, working, scan = Simulation(1), data_set("working", 0.5), data_set("scan", 5)
     cache.hits(working * 2)
-    for at in range(0, len(scan), 20):
-        cache.hits(scan[at : at + 20], OfferReason.PREFETCHED)
-        cache.hits(scan[at : at + 20])
+    for start in range(0, len(scan), 20):
+        cache.hits(scan[start : start + 20], OfferReason.PREFETCHED)
+        cache.hits(scan[start : start + 20])
     assert cache.hits(working) == 1
     assert sum(use.reads == policy.REUSED for use in cache.files.values()) == len(working)
 
@@ -83,7 +83,7 @@ def test_a_new_working_set_replaces_the_old_one(pace_s: float, old_passes: int, 
     assert cache.hits(new) > 0.95
 
 
-def test_what_was_read_once_stays_if_the_old_data_has_expired() -> None:
+def test_blocks_read_once_replace_expired_blocks() -> None:
     cache, new = Simulation(0.05), data_set("new", 0.8)
     cache.hits(data_set("old", 1) * 3)
     cache.now_ns += max(policy.KEPT_NS)
@@ -93,13 +93,13 @@ def test_what_was_read_once_stays_if_the_old_data_has_expired() -> None:
 
 def epochs(pace_s: float, share: float, *, is_shuffled: bool) -> list[float]:
     """The hit ratios from the second epoch on. At most 1 / share is possible."""
-    cache, names, chance = Simulation(pace_s), data_set("sample", share), random.Random(1)
-    return [cache.hits(chance.sample(names, len(names)) if is_shuffled else names) for _ in range(6)][1:]
+    cache, names, rng = Simulation(pace_s), data_set("sample", share), random.Random(1)
+    return [cache.hits(rng.sample(names, len(names)) if is_shuffled else names) for _ in range(6)][1:]
 
 
 @pytest.mark.parametrize("pace_s", [0.05, 5, 100])  # an epoch ends before any block expires, or after all have
 def test_a_data_set_a_little_above_the_limit_gets_most_hits_in_each_epoch(pace_s: float) -> None:
-    """Evicting the least recently used block would give no hits in the same order."""
+    """LRU eviction would give no hits at all if each epoch reads in the same order."""
     assert min(epochs(pace_s, 1.1, is_shuffled=False)) >= 0.89
     assert min(epochs(pace_s, 1.1, is_shuffled=True)) >= 0.8
 
@@ -107,11 +107,11 @@ def test_a_data_set_a_little_above_the_limit_gets_most_hits_in_each_epoch(pace_s
 @pytest.mark.full
 @pytest.mark.parametrize("pace_s", [0.05, 5])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_half_of_a_data_set_of_twice_the_limit_stays(pace_s: float, is_shuffled: bool) -> None:
+def test_a_data_set_of_twice_the_cache_size_hits_half_of_the_time(pace_s: float, is_shuffled: bool) -> None:
     assert min(epochs(pace_s, 2, is_shuffled=is_shuffled)[2:]) >= 0.48
 
 
-def test_a_warm_up_gets_in_at_once() -> None:
+def test_warmed_blocks_are_admitted_immediately() -> None:
     cache, model = Simulation(0.05), data_set("model", 0.7)
     cache.hits(data_set("old", 1) * 2)
     cache.hits(model, OfferReason.WARMED)

@@ -40,7 +40,7 @@ every_codec = pytest.mark.parametrize(
 
 
 class Disk:
-    """Each call is a new process on the same cache."""
+    """A store with a disk cache. Each call uses a new data path on the same cache, as a new process would."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -63,20 +63,20 @@ class Disk:
         return len(self.store.gets) > gets
 
     def damage(self) -> None:
-        """The start of each first block's data."""
+        """Change one byte in each cached first block of a slice."""
         for path in self.directory.rglob("*_0_*"):
             path.write_bytes(path.read_bytes().replace(b"  5000\n", b"  5001\n"))
 
 
 @pytest.fixture
 async def disk(tmp_path: Path) -> AsyncIterator[Disk]:
-    made = Disk(tmp_path)
-    yield made
-    made.cache.close()
+    disk = Disk(tmp_path)
+    yield disk
+    disk.cache.close()
 
 
 @pytest.mark.parametrize(("offset", "size"), [(0, len(CONTENT)), (80_000, 100)], ids=["whole", "piece"])
-async def test_the_disk_cache_serves_and_repairs(disk: Disk, offset: int, size: int) -> None:
+async def test_the_disk_cache_serves_reads_and_refetches_damaged_blocks(disk: Disk, offset: int, size: int) -> None:
     await disk.write(CONTENT)
     assert [await disk.fetches(offset, size) for _ in range(2)] == [True, False]
     disk.damage()
@@ -96,15 +96,15 @@ async def test_a_failed_read_of_a_range_counts_as_an_error_and_not_as_damage(dis
     assert await disk.fetches(0, BLOCK) == (code == errno.EIO)  # only then is the file removed
 
 
-async def test_of_written_data_only_short_blocks_are_cached(disk: Disk) -> None:
+async def test_writes_cache_only_short_blocks(disk: Disk) -> None:
     await disk.write(CONTENT[: BLOCK + 9000])
     assert not await disk.fetches(BLOCK, 9000)
     assert await disk.fetches(1, 9000)
 
 
 @every_codec
-async def test_the_files_of_a_pack_are_kept_one_by_one(disk: Disk, codec: Codec) -> None:
-    """The file of the pieces has holes, which must not pass for data."""
+async def test_the_files_of_a_pack_are_cached_individually(disk: Disk, codec: Codec) -> None:
+    """The cache file with the pieces has holes, which must not be mistaken for data."""
     await disk.write(CONTENT[:BLOCK], codec)
     bases = {INO + 1: 100_000, INO + 2: 500_000, INO + 3: 900_000}
     for ino, base in bases.items():
@@ -141,8 +141,8 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
 
 
 async def test_read_blocks_are_cached_until_the_disk_falls_behind(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[str] = []
-    monkeypatch.setattr(CacheDisk, "put", lambda _, key, **__: asked.append(key))
+    put_keys: list[str] = []
+    monkeypatch.setattr(CacheDisk, "put", lambda _, key, **__: put_keys.append(key))
 
     async def read(fetch: Fetch) -> BlockData:
         return BlockData(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
@@ -160,4 +160,4 @@ async def test_read_blocks_are_cached_until_the_disk_falls_behind(disk: Disk, mo
     tier = DiskTier(SimpleNamespace(run=run), SimpleNamespace(read=read), disk.settings, BlockMemory(16 * BLOCK), LoopClock())
     for number in range(6):
         await tier.read(Fetch(BlockRef(1, number, BLOCK), BlockSpan(0, BLOCK), None))
-    assert len(asked) == 4  # the last two find the queue full
+    assert len(put_keys) == 4  # the last two find the queue full

@@ -28,7 +28,7 @@ async def hold(turns: FairTurns, user: int) -> float:
         return LoopClock().time() - 1
 
 
-def beginnings(users: list[int]) -> list[float]:
+def start_times(users: list[int]) -> list[float]:
     async def run() -> list[float]:
         turns = FairTurns(4)
         return await asyncio.gather(*(hold(turns, user) for user in users))
@@ -37,11 +37,11 @@ def beginnings(users: list[int]) -> list[float]:
 
 
 def test_a_second_user_begins_at_once_and_then_gets_half_of_the_turns() -> None:
-    assert beginnings([1] * 12 + [2] * 5) == [0, 0, 0, 0, 1, 1, 2, 2, 3, 3, 3, 3, 0, 1, 1, 2, 2]
+    assert start_times([1] * 12 + [2] * 5) == [0, 0, 0, 0, 1, 1, 2, 2, 3, 3, 3, 3, 0, 1, 1, 2, 2]
 
 
 def test_many_users_get_a_bounded_number_of_turns_in_rotation() -> None:
-    assert beginnings(list(range(12)) * 2) == [0] * 6 + [1] * 6 + [2] * 6 + [3] * 6
+    assert start_times(list(range(12)) * 2) == [0] * 6 + [1] * 6 + [2] * 6 + [3] * 6
 
 
 def test_cancelled_requests_lose_no_turn() -> None:
@@ -66,13 +66,13 @@ def test_users_get_equal_bytes_of_a_limit_whatever_the_size_of_their_requests() 
 
     async def run() -> list[float]:
         pace = FairPace(100, LoopClock())
-        return await asyncio.gather(*(take(pace, *one) for one in [(1, 100, 0)] * 4 + [(2, 25, 0.5)] * 4))
+        return await asyncio.gather(*(take(pace, *request) for request in [(1, 100, 0)] * 4 + [(2, 25, 0.5)] * 4))
 
     began_s = simulate(run())
     assert began_s[:4] + sorted(began_s[4:]) == pytest.approx([0, 1.5, 3, 4, 0.5, 1, 1.5, 2])
 
 
-async def test_a_full_buffer_stops_only_the_users_who_have_much_in_it() -> None:
+async def test_a_full_buffer_blocks_only_the_users_with_a_large_share() -> None:
     whole = WriteBudget(100, BlockMemory(150))
     large, second, small = (FileBudget(whole) for _ in range(3))
     for user, file, size in ((1, large, 101), (1, second, 1), (2, small, 25)):
@@ -86,12 +86,12 @@ async def test_a_full_buffer_stops_only_the_users_who_have_much_in_it() -> None:
     assert whole.by_user == {1: 102}
 
 
-def test_many_streams_get_no_more_read_ahead_than_another_users_one() -> None:
+def test_read_ahead_is_shared_per_user_and_not_per_stream() -> None:
     ahead = ReadAhead(1 << 20, 64 << 20, lambda: 1 << 30, float)
     lone, many = ReadStream(0, 1), [ReadStream(0, 1) for _ in range(16)]
     for stream in [*many, lone] * 8:
         context_of(1 if stream is lone else 2).run(ahead.plan, stream, 0, 1 << 40, waits=True)
-    assert lone.window == sum(one.window for one in many) == 32 << 20
+    assert lone.window == sum(stream.window for stream in many) == 32 << 20
 
 
 async def test_many_users_fill_at_most_twice_the_buffer() -> None:
@@ -102,4 +102,4 @@ async def test_many_users_fill_at_most_twice_the_buffer() -> None:
         file.take(1)
         while not file.over:
             file.take(1)
-    assert whole.used <= 20_000 + 500  # and one write of each
+    assert whole.used <= 20_000 + 500  # plus one write per user

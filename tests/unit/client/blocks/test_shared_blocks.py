@@ -54,17 +54,17 @@ class Scene:
         requests = StoreRequests(self.threads, ManualClock(), at_once=2, timeout_s=9)
         self.source = BlockSource(StoreTier(self.store, SETTINGS, requests, self.urls), SETTINGS, BlockMemory(1 << 20))
 
-    async def read(self, *wanted: tuple[int, int]) -> list[Any]:
-        """Ten bytes for each inode and start, at once."""
+    async def read(self, *positions: tuple[int, int]) -> list[Any]:
+        """Read ten bytes at each (inode, start) concurrently, and return the data or the exceptions."""
 
-        async def one(ino: int, start: int) -> bytes:
+        async def read_at(ino: int, start: int) -> bytes:
             return b"".join(await self.source.read(REF, start, 10, place=FilePosition(ino, 0)))
 
-        return await pump(asyncio.gather(*(one(*it) for it in wanted), return_exceptions=True), self.threads)
+        return await pump(asyncio.gather(*(read_at(*position) for position in positions), return_exceptions=True), self.threads)
 
 
 @pytest.mark.parametrize(("first", "error"), [(CHANGED, ObjectMissing), (DENIED, FsError)])
-async def test_a_reader_does_not_fail_with_the_file_whose_fetch_it_joined(first: int, error: type[Exception]) -> None:
+async def test_a_reader_that_joins_another_files_fetch_does_not_inherit_its_error(first: int, error: type[Exception]) -> None:
     failure, data = await Scene().read((first, 0), (WITH_URL, 100))
     assert (type(failure), data) == (error, PAYLOAD[100:110])
 
@@ -78,8 +78,8 @@ async def test_the_server_is_asked_only_for_each_files_own_bytes() -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_a_random_read_shares_its_fetch_and_takes_no_other_reader_with_it(is_cancelled: bool) -> None:
-    """It makes the fetch in its own task."""
+async def test_a_random_read_shares_its_fetch_and_its_cancellation_fails_no_other_read(is_cancelled: bool) -> None:
+    """A random read runs the fetch in its own task, so cancelling the read also cancels the fetch."""
     fetches, answered, ref = [], asyncio.Event(), BlockRef(7, 0, 4 << 20)
 
     async def read(fetch: Fetch) -> BlockData:

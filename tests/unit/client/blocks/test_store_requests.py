@@ -15,13 +15,16 @@ from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from tests.unit.client.virtual_time import simulate
 
-AWAY = ObjectStoreError("away", transient=True)
+UNAVAILABLE = ObjectStoreError("away", transient=True)
 MIB = 1 << 20
 NEVER = 1e6
 
 
 class Store(Workers):
-    """Each call of a request takes the next step of its script: seconds, or seconds and an error. The last step repeats."""
+    """A simulated store in which each attempt of a request follows the next step of a script.
+
+    A step is a duration in seconds, or a duration and an error. The last step repeats.
+    """
 
     def __init__(self, *, timeout_s: float = 600.0, bytes_per_s: int = 0) -> None:
         super().__init__("simulated", 0)
@@ -40,13 +43,13 @@ class Store(Workers):
         return asyncio.ensure_future(answer(*step) if isinstance(step := call(*arguments), tuple) else answer(step))
 
     async def ask(self, *script: Any, size: int = MIB, given_up: Callable[[], bool] = bool) -> tuple[Any, float]:
-        """The result or the error, and the seconds that it took."""
+        """Send a request that follows `script`. Return its result or error, and the seconds that it took."""
         steps, began_s = iter(script), self.clock.time()
         try:
-            found = await self.requests.retried(lambda: self.requests.send(lambda: next(steps, script[-1]), size), given_up)
+            outcome = await self.requests.retried(lambda: self.requests.send(lambda: next(steps, script[-1]), size), given_up)
         except ObjectStoreError as error:
-            found = error
-        return found, round(self.clock.time() - began_s, 3)
+            outcome = error
+        return outcome, round(self.clock.time() - began_s, 3)
 
     async def warmed(self, count: int = 64) -> Store:
         for _ in range(count):
@@ -61,22 +64,22 @@ def simulated(test: Callable[[], Any]) -> Callable[[], None]:
 @simulated
 async def test_only_transient_errors_are_retried() -> None:
     store, denied = Store(), ObjectDenied("no")
-    assert (await store.ask((0, AWAY), (0, AWAY), 1))[0] == 1
+    assert (await store.ask((0, UNAVAILABLE), (0, UNAVAILABLE), 1))[0] == 1
     assert await store.ask((1, denied), 1) == (denied, 1)
-    assert await store.ask((1, AWAY), 1, given_up=lambda: True) == (AWAY, 1)
+    assert await store.ask((1, UNAVAILABLE), 1, given_up=lambda: True) == (UNAVAILABLE, 1)
     assert (store.calls, store.requests.retries) == (5, 2)
 
 
 @simulated
-async def test_retries_slow_down_and_end_at_the_deadline() -> None:
+async def test_retries_back_off_and_stop_at_the_deadline() -> None:
     store = Store(timeout_s=100)
-    assert await store.ask((0, AWAY)) == (AWAY, pytest.approx(97.5, abs=2.5))
+    assert await store.ask((0, UNAVAILABLE)) == (UNAVAILABLE, pytest.approx(97.5, abs=2.5))
     assert 20 < store.calls < 50
 
 
 @simulated
-async def test_the_deadline_ends_requests_that_hang_and_those_queued_behind_them() -> None:
-    """Only an answer ended an attempt, and each queued request began its own wait when its turn came."""
+async def test_the_deadline_fails_hanging_requests_and_those_queued_behind_them() -> None:
+    """Regression: only an answer ended an attempt, and each queued request restarted the timeout when its turn came."""
     for store in (Store(timeout_s=30), await Store(timeout_s=30).warmed()):
         for error, seconds in await asyncio.gather(*(store.ask(NEVER) for _ in range(20))):
             assert ("has not answered for 30 s" in str(error), seconds) == (True, 30)
@@ -84,29 +87,34 @@ async def test_the_deadline_ends_requests_that_hang_and_those_queued_behind_them
 
 
 @simulated
-async def test_a_long_queue_at_a_working_store_is_no_error() -> None:
+async def test_a_long_queue_at_a_working_store_does_not_time_out() -> None:
     store = Store(timeout_s=3)
     assert max(await asyncio.gather(*(store.ask(1) for _ in range(40)))) == (1, 10)
 
 
 @simulated
 async def test_a_request_that_has_queued_for_longer_than_the_timeout_is_still_retried() -> None:
-    """Behind a limit of bandwidth, one reset was EIO."""
+    """Regression: under a bandwidth limit, a single connection reset caused EIO."""
     store = Store(timeout_s=10, bytes_per_s=MIB)
-    *_, (found, seconds) = await asyncio.gather(*(store.ask(0.1) for _ in range(40)), store.ask((0, AWAY), (0, AWAY), 0.5))
-    assert (found, seconds > 40) == (0.5, True)
+    *_, (outcome, seconds) = await asyncio.gather(
+        *(store.ask(0.1) for _ in range(40)), store.ask((0, UNAVAILABLE), (0, UNAVAILABLE), 0.5)
+    )
+    assert (outcome, seconds > 40) == (0.5, True)
 
 
 @simulated
-async def test_a_request_that_keeps_failing_ends_at_the_deadline_while_others_are_answered() -> None:
+async def test_a_failing_request_times_out_even_while_other_requests_succeed() -> None:
     store = Store(timeout_s=30)
     others = asyncio.ensure_future(store.warmed(1000))
-    assert await store.ask((10, AWAY)) == (AWAY, pytest.approx(31, abs=1.5))  # a hedged request fails a little later
+    assert await store.ask((10, UNAVAILABLE)) == (
+        UNAVAILABLE,
+        pytest.approx(31, abs=1.5),
+    )  # a hedged request fails a little later
     await others
 
 
 @simulated
-async def test_a_late_request_is_sent_again_and_the_first_answer_counts() -> None:
+async def test_a_slow_request_is_hedged_and_the_first_success_wins() -> None:
     store = await Store().warmed()
     assert await store.ask(NEVER, 0.1) == (0.1, 0.5)
     await store.warmed(100)
@@ -114,12 +122,12 @@ async def test_a_late_request_is_sent_again_and_the_first_answer_counts() -> Non
     await store.warmed(100)
     assert await store.ask(0.6, (0, ObjectDenied("a conflict with the first"))) == (0.6, 0.6)
     await store.warmed(100)
-    assert await store.ask((0.5, AWAY), 0.3) == (0.3, 0.7)
+    assert await store.ask((0.5, UNAVAILABLE), 0.3) == (0.3, 0.7)
     assert (store.requests.hedged, store.requests.retries) == (4, 0)
 
 
 @simulated
-async def test_a_request_without_peers_is_late_after_ten_seconds() -> None:
+async def test_a_request_of_an_unmeasured_size_is_hedged_after_ten_seconds() -> None:
     store = await Store().warmed()
     assert await store.ask(9, 0.1, size=16 * MIB) == (9, 9)
     assert await store.ask(NEVER, 0.1, size=16 * MIB) == (0.1, 10.1)
@@ -135,7 +143,7 @@ async def test_hedged_requests_stay_within_their_budget() -> None:
 
 
 @simulated
-async def test_the_rate_is_limited_and_its_pauses_are_not_the_stores_fault() -> None:
+async def test_rate_limit_pauses_cause_neither_timeouts_nor_hedging() -> None:
     store = Store(timeout_s=2, bytes_per_s=MIB)
     assert max(await asyncio.gather(*(store.ask(0.1) for _ in range(21)))) == (0.1, 20.1)
     assert store.requests.hedged == 0

@@ -1,4 +1,7 @@
-"""Two stores as one: each replaces what the other lacks, damages or cannot return; what is read is copied to the target."""
+"""A tiered store reads from either of two stores if the other's object is missing, damaged or unreachable.
+
+Objects that are read from the source are copied to the target.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ from tests.kit.waiting import wait_for
 PAYLOAD = bytes(range(256)) * 600
 KEY = object_key("v", 7, 0, len(PAYLOAD))
 NAMES = ObjectNames("v")
-AWAY = ObjectStoreError("away", transient=True)
+UNAVAILABLE = ObjectStoreError("away", transient=True)
 
 
 class Pair:
@@ -44,7 +47,7 @@ class Pair:
             store.put(KEY, [block.encode(PAYLOAD, NAMES.block(KEY))])
 
     def read(self, start: int = 0, length: int = len(PAYLOAD)) -> bytes:
-        """As a mount does, checksums and all."""
+        """Read a range as a mount does, verifying its checksums."""
 
         async def reading() -> bytes:
             with contextlib.closing(Workers("fetch", 2)) as workers:
@@ -61,7 +64,7 @@ def pair() -> Pair:
 
 
 @pytest.mark.parametrize(("start", "length"), [(0, len(PAYLOAD)), (70_000, 5)])
-def test_what_the_target_lacks_is_read_from_the_source_and_copied(pair: Pair, start: int, length: int) -> None:
+def test_an_object_missing_from_the_target_is_read_from_the_source_and_copied(pair: Pair, start: int, length: int) -> None:
     pair.put(pair.source)
     assert pair.read(start, length) == PAYLOAD[start : start + length]
     wait_for(lambda: KEY in pair.target.objects)
@@ -71,32 +74,32 @@ def test_what_the_target_lacks_is_read_from_the_source_and_copied(pair: Pair, st
     assert len(pair.source.gets) == gets
 
 
-def test_what_the_source_lacks_is_read_from_the_target(pair: Pair) -> None:
+def test_an_object_missing_from_the_source_is_read_from_the_target(pair: Pair) -> None:
     pair.put(pair.target)
     assert pair.read() == PAYLOAD
-    pair.source.fail_gets = [AWAY] * 9
+    pair.source.fail_gets = [UNAVAILABLE] * 9
     assert pair.read() == PAYLOAD
 
 
-def test_missing_is_only_what_both_miss(pair: Pair) -> None:
+def test_an_object_is_missing_only_if_both_stores_say_so(pair: Pair) -> None:
     with pytest.raises(ObjectMissing):
         pair.both.get(KEY)
-    pair.target.fail_gets = [AWAY]  # it may have it
+    pair.target.fail_gets = [UNAVAILABLE]  # so the target might have the object
     with pytest.raises(ObjectStoreError) as caught:
         pair.both.get(KEY)
-    assert caught.value is AWAY
+    assert caught.value is UNAVAILABLE
 
 
-def test_both_down_is_an_error_that_says_so(pair: Pair) -> None:
+def test_a_read_gives_eio_if_both_stores_are_down(pair: Pair) -> None:
     pair.put(pair.target, pair.source)
-    pair.target.fail_gets, pair.source.fail_gets = [AWAY] * 9, [AWAY] * 9
+    pair.target.fail_gets, pair.source.fail_gets = [UNAVAILABLE] * 9, [UNAVAILABLE] * 9
     with pytest.raises(FsError, match="EIO"):
         pair.read()
 
 
 def test_a_store_that_fails_is_asked_last_for_a_while(pair: Pair) -> None:
     pair.put(pair.target, pair.source)
-    pair.target.fail_gets = [AWAY]
+    pair.target.fail_gets = [UNAVAILABLE]
     for _ in range(3):
         assert pair.read() == PAYLOAD
     assert len(pair.target.gets) == 1
@@ -132,10 +135,10 @@ def test_a_damaged_source_is_not_copied(pair: Pair) -> None:
     assert not pair.target.objects
 
 
-def test_a_mirrors_mount_writes_to_both_and_a_promoted_ones_leaves_the_old_store_alone(pair: Pair) -> None:
+def test_writes_go_to_both_stores_until_the_mirror_is_promoted(pair: Pair) -> None:
     pair.both.put("v/a", iter([b"1"]))
     assert (pair.source.objects, pair.target.objects) == ({"v/a": b"1"}, {"v/a": b"1"})
-    pair.target.fail_puts = [AWAY]  # then the writer is told, and tries again
+    pair.target.fail_puts = [UNAVAILABLE]  # the writer must get this error, so that it retries
     with pytest.raises(ObjectStoreError):
         pair.both.put("v/a", [b"1"])
     pair.both.delete(["v/a"])
@@ -150,8 +153,8 @@ def test_a_mirrors_mount_writes_to_both_and_a_promoted_ones_leaves_the_old_store
     assert promoted.get("v/old") == b"0"
 
 
-def test_a_directory_that_is_gone_is_not_made_anew(tmp_path: Path) -> None:
-    """In an empty one every object would be missing, and a reader would be told so."""
+def test_a_missing_store_directory_is_not_recreated(tmp_path: Path) -> None:
+    """In a new, empty directory, every object would be reported to readers as missing."""
     (tmp_path / "mirror").mkdir()
     store = open_volume(f"file://{tmp_path}/gone", NAMES.block, mirror=f"file://{tmp_path}/mirror")
     store.probe()
@@ -162,7 +165,7 @@ def test_a_directory_that_is_gone_is_not_made_anew(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_mounted_volumes_store_moves_with_its_settings(tmp_path: Path) -> None:
+def test_a_volume_store_follows_changes_of_the_settings(tmp_path: Path) -> None:
     for name in ("source", "own"):
         (tmp_path / name).mkdir()
     source, own = f"file://{tmp_path}/source", f"file://{tmp_path}/own"

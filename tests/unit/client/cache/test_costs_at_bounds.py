@@ -63,16 +63,16 @@ Operation = Callable[[int], object]
 class Scene:
     def __init__(self, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.count, self._monkeypatch, self.meta = count, monkeypatch, LocalMeta()
-        self.held = AsyncExitStack()
+        self.stack = AsyncExitStack()
         self.mount()
 
     def directory(self) -> Path:
-        return Path(self.held.enter_context(TemporaryDirectory()))
+        return Path(self.stack.enter_context(TemporaryDirectory()))
 
     def records(self, directory: Path | None = None) -> TakeoverRecords:
         directory = directory or self.directory()
         records = open_records(directory, continues=any(directory.iterdir()))
-        self.held.callback(records.slots.close)
+        self.stack.callback(records.slots.close)
         return records
 
     def lower(self, module: object, **bounds: object) -> None:
@@ -118,12 +118,12 @@ async def listing(scene: Scene) -> Operation:
     listings, ino, cookie = scene.fs.listings, scene.places[0][0], 0
     fh = listings.opendir(ino, USER).fh
 
-    async def read_on(_: int) -> None:
+    async def read_next(_: int) -> None:
         nonlocal cookie
         items = (await answer(listings.readdir(ino, fh, cookie, plus=True)))[:10]
         cookie = items[-1].cookie if items else 0
 
-    return read_on
+    return read_next
 
 
 async def missing_names(scene: Scene) -> Operation:
@@ -167,8 +167,8 @@ async def block_digests(scene: Scene) -> Operation:
 
     scene.lower(sys.modules[BlockDigests.__module__], _KNOWN_BYTES_MAX=160 * BOUND)
     scene.lower(MetaSliceService, digests=digests)
-    known = BlockDigests(scene.meta, mock.Mock(silence_s=3600))
-    return lambda number: known.of(BlockRef(number, 0, 1), FilePosition(ROOT, 0))
+    cache = BlockDigests(scene.meta, mock.Mock(silence_s=3600))
+    return lambda number: cache.of(BlockRef(number, 0, 1), FilePosition(ROOT, 0))
 
 
 async def blocks_in_memory(scene: Scene) -> Operation:
@@ -221,11 +221,13 @@ async def leased_listing(scene: Scene) -> Operation:
 
 
 async def cached_blocks(scene: Scene, *, pins: bool = False) -> Operation:
-    """A miss counts as a request. `pins`: the first blocks are pinned, and take the whole cache."""
+    """Read through the disk cache, counting a miss as a request. With `pins`, the first blocks are pinned and fill
+    the cache.
+    """
     scene.lower(policy, _POOL_MAX=BOUND // 4)
     scene.lower(space, _SAMPLES_AT_FIRST=BOUND // 2, _SEARCH_ROUNDS=2)
     disk = CacheDisk(scene.directory(), "id", BOUND * PAGE_BYTES, now_ns=numbers(10**18, 10**6).__next__)
-    scene.held.callback(disk.space.close)
+    scene.stack.callback(disk.space.close)
 
     def read(number: int) -> None:
         if disk.read(key := f"{number // 50}/{number}") is None:
@@ -282,7 +284,7 @@ async def vanished_files(scene: Scene) -> Operation:
 
 
 async def interleaved_volumes(scene: Scene) -> Operation:
-    """Neighbouring inodes are in different volumes, as when each of many homes gets a few files."""
+    """Neighboring inodes are in different volumes, as when each of many homes gets a few files."""
     scene.lower(sys.modules[Homes.__module__], _SEARCHED_MAX=4)
     homes, count = Homes(-1, lambda *_: None), scene.count // 2
     for ino in range(count):
@@ -305,7 +307,7 @@ async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation
         return volumes.VolumeClient(meta, scene.fs, scene.fs, partial(asyncio.sleep, 0))
 
     attached, order = volumes.AttachedVolumes(await start(""), start, volumes.TreeLog()), numbers()
-    scene.held.push_async_callback(attached.close)
+    scene.stack.push_async_callback(attached.close)
     junctions = Junctions(attached)
     for number in range(scene.count // 10):
         junctions.recall(number << 10, str(number))
@@ -318,7 +320,7 @@ async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation
     return use
 
 
-#: With the most requests for an operation just beyond the bound, and far beyond it.
+#: Each scenario, with the maximum number of requests per operation just beyond the bound, and far beyond it.
 SCENARIOS = {
     "attributes": (partial(lookups, attrs_max=BOUND), 0.6, 1.1),
     "names": (partial(lookups, entries_max=BOUND), 0.7, 1.1),
@@ -347,7 +349,8 @@ SCENARIOS = {
     "junctions: open volumes, shuffled": (attached_volumes, 0.2, 1),
     "junctions: open volumes, in turns": (partial(attached_volumes, in_turns=True), 0.35, 1),
 }
-#: These handle all things in one operation, so their cost is divided by the count. At the first, a fixed part dominates.
+#: These scenarios handle all things in one operation, so their cost is divided by the count. At the smallest count, a fixed
+#: overhead dominates.
 PER_THING = (inherited_batches, vanished_files)
 
 
@@ -376,12 +379,14 @@ async def _cost(scene: Scene, operation: Operation) -> tuple[float, float]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("table", SCENARIOS)
-async def test_the_cost_neither_jumps_nor_grows(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cost_per_operation_stays_level_when_a_table_exceeds_its_bound(
+    table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     scenario, near_max, far_max = SCENARIOS[table]
     costs = []
     for count in COUNTS:
         scene = Scene(count, monkeypatch)
-        async with scene.held:
+        async with scene.stack:
             work, sent = await _cost(scene, await scenario(scene))
         scale = OPERATIONS / count if scenario in PER_THING else 1
         costs.append((work * scale, round(sent * scale, 6)))
@@ -397,21 +402,21 @@ async def test_the_cost_neither_jumps_nor_grows(table: str, monkeypatch: pytest.
 async def test_a_miss_costs_no_more_in_a_cache_that_is_full_of_pins(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = {}
     for pins in (False, True):
-        async with (scene := Scene(2 * BOUND, monkeypatch)).held:
+        async with (scene := Scene(2 * BOUND, monkeypatch)).stack:
             lines[pins], _ = await _cost(scene, await cached_blocks(scene, pins=pins))
     assert lines[True] <= lines[False]
 
 
 async def test_a_slow_reader_of_a_huge_directory_keeps_only_a_few_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    read_on = await listing(scene := Scene(4 * BOUND, monkeypatch))
+    read_next = await listing(scene := Scene(4 * BOUND, monkeypatch))
     [handle] = scene.fs.cache.handles.dirs.values()
     for _ in range(scene.count // 10):
-        await read_on(0)
+        await read_next(0)
         await answer(handle.window and handle.window.page)
     assert len(handle.window.names) < BOUND
 
 
-async def test_missing_names_count_for_the_bound_of_all_names(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_negative_entries_count_toward_the_limit_on_cached_names(monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene(10, monkeypatch)
     await lookups(scene, 1, entries_max=BOUND, prefetch=False)
     for parent, _ in scene.places:

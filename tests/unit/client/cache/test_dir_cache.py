@@ -1,4 +1,4 @@
-"""The caches by themselves: what they keep, in which order, and how much of it."""
+"""The directory and attribute caches in isolation: their contents, order and limits."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def attr(ino: int, version: int = 1, size: int = 0, mode: int = stat.S_IFREG | 0
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 200)), max_size=400), st.integers(1, 300), st.integers(1, 50))
-def test_a_listing_is_its_entries_in_cookie_order(steps: list[tuple[bool, int]], start: int, limit: int) -> None:
-    """Entries are added and removed in any order of cookies; holes are closed now and then."""
+def test_a_listing_returns_its_entries_in_cookie_order(steps: list[tuple[bool, int]], start: int, limit: int) -> None:
+    """Entries are added and removed in any order of cookies, and the list is compacted from time to time."""
     directory = CachedDirectory(1)
     directory.made()
     truth: dict[int, bytes] = {}
@@ -42,17 +42,17 @@ def test_a_listing_is_its_entries_in_cookie_order(steps: list[tuple[bool, int]],
             removed = directory.remove(name)
             assert (removed is not None) == (truth.pop(cookie, None) is not None)
     expected = [truth[cookie] for cookie in sorted(truth) if cookie > start]
-    assert [one.name for one in directory.after(start, limit)] == expected[:limit]
+    assert [entry.name for entry in directory.after(start, limit)] == expected[:limit]
     assert directory.exact
     assert directory.covers(start)
 
 
-def test_what_is_beyond_the_cursor_is_not_listed() -> None:
+def test_entries_beyond_the_cursor_are_not_listed() -> None:
     directory = CachedDirectory(1)
     for cookie in (3, 4, 9):
         directory.set(item(b"%d" % cookie, cookie))
     directory.page_done(4, eof=False)
-    assert [one.cookie for one in directory.after(0, 10)] == [3, 4]
+    assert [entry.cookie for entry in directory.after(0, 10)] == [3, 4]
     assert directory.covers(3)
     assert not directory.covers(4)
     directory.page_done(9, eof=True)
@@ -61,7 +61,7 @@ def test_what_is_beyond_the_cursor_is_not_listed() -> None:
     assert directory.is_absent(b"other")
 
 
-def test_removing_many_costs_little_memory() -> None:
+def test_removed_entries_free_their_memory() -> None:
     directory = CachedDirectory(1)
     directory.made()
     for cookie in range(3, 10_003):
@@ -72,7 +72,7 @@ def test_removing_many_costs_little_memory() -> None:
     assert len(directory._items) <= 201
 
 
-def test_doubts_that_a_listing_settles_and_those_it_does_not() -> None:
+def test_a_listing_resolves_only_the_doubts_from_before_it_started() -> None:
     directory = CachedDirectory(1)
     directory.made()
     directory.doubt_name(b"before")
@@ -85,7 +85,7 @@ def test_doubts_that_a_listing_settles_and_those_it_does_not() -> None:
     assert not directory.exact
 
 
-def test_the_least_used_directories_go_first() -> None:
+def test_the_least_recently_used_directories_are_evicted_first() -> None:
     cache = DirCache(limit=10_000, huge=10**6)
     for ino in range(1, 40):
         directory = cache.at(ino)
@@ -108,35 +108,35 @@ def test_the_limit_holds_although_every_directory_is_in_use() -> None:
     assert cache.weight() <= 10_000 + 8192
 
 
-def test_a_directory_that_is_asked_about_stays() -> None:
+def test_a_directory_with_a_pending_request_is_not_evicted() -> None:
     cache = DirCache(limit=100, huge=10**6)
-    asked = cache.at(1)
-    asked.used = False
-    asked.ask()
-    cache.grown(asked, 10_000)
+    directory = cache.at(1)
+    directory.used = False
+    directory.ask()
+    cache.grown(directory, 10_000)
     for ino in range(2, 5000):
         cache.at(ino).used = False
-    assert cache.get(1) is asked
+    assert cache.get(1) is directory
 
 
 @pytest.mark.full
 @given(st.sets(st.binary(min_size=1, max_size=20), max_size=300), st.sets(st.binary(min_size=1, max_size=20), max_size=300))
-def test_a_filter_never_denies_a_name(names: set[bytes], later: set[bytes]) -> None:
-    made = NameFilter(names)
+def test_a_name_filter_has_no_false_negatives(names: set[bytes], later: set[bytes]) -> None:
+    name_filter = NameFilter(names)
     for name in later:
-        made.add(name)
-    assert all(name in made for name in names | later)
+        name_filter.add(name)
+    assert all(name in name_filter for name in names | later)
 
 
 @pytest.mark.full
-def test_a_filter_that_grows_is_still_good() -> None:
-    made = NameFilter()
+def test_a_growing_name_filter_keeps_false_positives_below_one_percent() -> None:
+    name_filter = NameFilter()
     for n in range(300_000):
-        made.add(b"name%d" % n)
-    assert sum(b"other%d" % n in made for n in range(10_000)) < 100
+        name_filter.add(b"name%d" % n)
+    assert sum(b"other%d" % n in name_filter for n in range(10_000)) < 100
 
 
-def test_attributes_never_grow_older() -> None:
+def test_cached_attributes_are_never_replaced_by_stale_ones() -> None:
     cache = AttrCache()
     cache.put(7, attr(7, 5), cache.tick)
     assert version_of(cache.put(7, attr(7, 4), cache.tick)) == 5
@@ -148,7 +148,7 @@ def test_attributes_never_grow_older() -> None:
     assert cache.get(7) == attr(7, 7)
 
 
-def test_too_many_marks_overtake_everything() -> None:
+def test_overflowing_the_marks_treats_all_earlier_requests_as_overtaken() -> None:
     marks: Overtakes[int] = Overtakes()
     before = marks.tick
     marks.mark(1)
@@ -160,21 +160,21 @@ def test_too_many_marks_overtake_everything() -> None:
     assert not marks.hit(2, marks.tick)
 
 
-def test_local_writes_show() -> None:
+def test_attributes_reflect_uncommitted_writes() -> None:
     file = attr(7, size=10, mode=stat.S_IFREG | 0o6755)
-    seen = with_local_writes(file, 5000, 1_000_000_007, 1_000_000_007, kill_priv=True, written=4990).fields
-    assert (seen.size, seen.mtime_s, seen.mtime_nsec, seen.ctime_s, seen.mode & 0o7777) == (5000, 1, 7, 1, 0o755)
-    assert seen.blocks * 512 >= 4990
+    fields = with_local_writes(file, 5000, 1_000_000_007, 1_000_000_007, kill_priv=True, written=4990).fields
+    assert (fields.size, fields.mtime_s, fields.mtime_nsec, fields.ctime_s, fields.mode & 0o7777) == (5000, 1, 7, 1, 0o755)
+    assert fields.blocks * 512 >= 4990
     assert with_local_writes(attr(7, size=10), 10, -1, 5, kill_priv=False, written=0).fields.mtime_nsec == 999_999_999
 
 
 def test_a_hole_that_was_not_stored_yet_takes_no_blocks() -> None:
-    seen = with_local_writes(attr(7, size=0), 1 << 40, 1, 1, kill_priv=False, written=4096).fields
-    assert (seen.size, seen.blocks) == (1 << 40, 8)
+    fields = with_local_writes(attr(7, size=0), 1 << 40, 1, 1, kill_priv=False, written=4096).fields
+    assert (fields.size, fields.blocks) == (1 << 40, 8)
 
 
 def test_a_late_answer_from_the_same_log_entry_does_not_undo_a_commit() -> None:
-    """`utime` and the commit beside it had one version. The answer to `utime` came last, and the file showed the size 0."""
+    """Regression: a `utime` and a commit had the same version. The reply to `utime` came last, and the file showed size 0."""
     cache, committed = AttrCache(), attr(5, version=9, size=11_372)
     dated = Attr(ATTR.pack(5, 0, 0, 0, 0, 0, 0, 0, 0, stat.S_IFREG | 0o644, 1, 0, 0, 0, 4096, 0, 0, 0, 9, 8, 0, 0))
     assert (dated.version, dated.data_version) == (9, 8)

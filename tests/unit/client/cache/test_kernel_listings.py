@@ -30,7 +30,7 @@ def flags(fs: FileSystem) -> tuple[bool, bool]:
 
 
 @pytest.mark.parametrize("event", ["change elsewhere", "own change", "reset", "expiry"])
-async def test_a_listing_is_kept_until(meta: LocalMeta, event: str) -> None:
+async def test_the_kernel_keeps_a_listing_until_a_change_reset_or_expiry(meta: LocalMeta, event: str) -> None:
     now_s = 0.0
     fs, _ = await listed(meta, lambda: now_s)
     assert flags(fs) == (True, True)
@@ -49,12 +49,12 @@ async def test_a_listing_is_kept_until(meta: LocalMeta, event: str) -> None:
 
 
 @pytest.mark.parametrize("options", [{"strong": True}, {"entry_ttl_s": 0}, {"atime": "strictatime"}], ids=str)
-async def test_some_mounts_must_see_every_listing(meta: LocalMeta, options: dict[str, object]) -> None:
+async def test_strict_mount_options_disable_the_kernels_listing_cache(meta: LocalMeta, options: dict[str, object]) -> None:
     fs, _ = await listed(meta, **options)
     assert not flags(fs)[0]
 
 
-async def test_entries_that_an_invalidation_has_overtaken_reach_no_later_reader(meta: LocalMeta) -> None:
+async def test_a_listing_invalidated_while_it_is_read_is_not_cached_for_later_readers(meta: LocalMeta) -> None:
     fs, kernel = await listed(meta)
     fh = fs.listings.opendir(ROOT, USER).fh
     last = (await answer(fs.listings.readdir(ROOT, fh, 0, plus=True)))[-1].cookie

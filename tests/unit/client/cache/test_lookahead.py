@@ -1,4 +1,4 @@
-"""Listings bring the first chunks of small files to a mount whose programs read files for the first time."""
+"""The lookahead: once programs read files for the first time, listings also prefetch the first chunks of small files."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
 FILES = 10
-FIRST = prefetch_credit.UNPAID_READS + 1  # so many reads start the lookahead
+FIRST = prefetch_credit.UNPAID_READS + 1  # the number of reads that starts the lookahead
 
 
 def contents(number: int) -> bytes:
-    """Empty, inline, or in the store."""
+    """Return the contents of file `number`, whose size makes it empty, inline, or stored as an object."""
     return b"%d" % number * (0, 100, 5000)[number % 3]
 
 
@@ -37,17 +37,17 @@ def contents(number: int) -> bytes:
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     """`two` has written d/0 to d/9, d/below/f and other/f, and holds no lease."""
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
-    async with scene(tmp_path) as made:
+    async with scene(tmp_path) as both:
         for path in ("d", "d/below", "other"):
-            await made.two.mkdir(path)
+            await both.two.mkdir(path)
         for number in range(FILES):
-            await made.two.write(f"d/{number}", contents(number))
+            await both.two.write(f"d/{number}", contents(number))
         for path in ("d/below/f", "other/f"):
-            await made.two.write(path, b"f")
+            await both.two.write(path, b"f")
         for path in ("d", "d/below", "other"):  # a request of another mount recalls the lease
-            await made.one.meta.read(pb.Request(getattr=pb.GetAttr(ino=await made.two.ino(path))))
-        made.one.fs.cache.late_holds._after_s = 3600
-        yield made
+            await both.one.meta.read(pb.Request(getattr=pb.GetAttr(ino=await both.two.ino(path))))
+        both.one.fs.cache.late_holds._after_s = 3600
+        yield both
 
 
 def count_requests(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
@@ -67,14 +67,16 @@ async def begin_reading(mount: Mount, files: int = FIRST) -> None:
     await until(lambda: not mount.fs.listings._walks)
 
 
-async def test_the_other_files_and_the_subdirectories_need_no_request(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_after_a_few_reads_sibling_files_and_subdirectories_need_no_request(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listing_pages, "CHUNKS_BYTES_MAX", 150)
     counts = count_requests(both.one, monkeypatch)
     await begin_reading(both.one, FIRST + 1)
     await both.one.fs.listings.with_maps(await both.one.ino("d"))
     assert await both.one.read("d/5") == contents(5)
     await until(lambda: not both.one.fs.listings._walks)
-    assert counts["first_chunks"] > 2  # the limit has ended pages
+    assert counts["first_chunks"] > 2  # the byte limit has split the listing into pages
     counts.clear()
     for number in range(6, FILES):
         assert await both.one.read(f"d/{number}") == contents(number)
@@ -82,7 +84,7 @@ async def test_the_other_files_and_the_subdirectories_need_no_request(both: Scen
     assert not counts
 
 
-async def test_a_few_reads_and_listings_bring_no_contents(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_few_reads_and_listings_do_not_start_the_lookahead(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     counts, listings = count_requests(both.one, monkeypatch), both.one.fs.listings
     await begin_reading(both.one, MISSES - 1)
     other = await both.one.ino("other")
@@ -123,37 +125,37 @@ async def test_a_small_file_in_memory_needs_no_reader_until_it_changes(both: Sce
 
 @pytest.mark.full
 @pytest.mark.parametrize("writer", ["one", "two"])
-async def test_a_change_ends_what_a_listing_has_brought(both: Scene, writer: str) -> None:
+async def test_a_write_invalidates_a_prefetched_chunk(both: Scene, writer: str) -> None:
     await begin_reading(both.one)
     assert both.one.fs.listings.known_map(await both.one.ino("d/7"))
     await getattr(both, writer).write("d/7", b"x" * 100, flags=0)
     assert await both.one.read("d/7") == b"x" * 100
 
 
-async def test_a_listed_file_outlives_its_name(both: Scene) -> None:
+async def test_an_open_prefetched_file_is_held_when_another_mount_unlinks_it(both: Scene) -> None:
     await begin_reading(both.one)
-    ino, held = await both.one.ino("d/8"), both.harness.server.leader_state.tables.open_files.held
+    ino, is_held = await both.one.ino("d/8"), both.harness.server.leader_state.tables.open_files.held
     await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
-    assert not held(ino)
+    assert not is_held(ino)
     await both.two.unlink("d/8")
-    assert held(ino)
+    assert is_held(ino)
 
 
-async def test_a_file_with_two_names_is_left_out(both: Scene) -> None:
+async def test_a_hard_linked_file_is_not_prefetched(both: Scene) -> None:
     """Another mount may change it under the lease of its other directory."""
     await both.two.link("d/7", "other/7")
-    asking = pb.ReadDir(ino=await both.one.ino("d"), attrs=True, first_chunks=True)
-    page = await both.one.meta.read(pb.Request(readdir=asking))
-    assert {one.name for one in page.entries if not one.first_chunk} == {b"below", b"7"}
-    lookup = pb.Lookup(parent=asking.ino, name=b"7", first_chunk=True)
+    readdir = pb.ReadDir(ino=await both.one.ino("d"), attrs=True, first_chunks=True)
+    page = await both.one.meta.read(pb.Request(readdir=readdir))
+    assert {entry.name for entry in page.entries if not entry.first_chunk} == {b"below", b"7"}
+    lookup = pb.Lookup(parent=readdir.ino, name=b"7", first_chunk=True)
     assert not (await both.one.meta.read(pb.Request(lookup=lookup))).first_chunk
 
 
-async def test_the_prefetch_of_samples_asks_for_no_single_map(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sample_prefetch_gets_all_chunk_maps_from_one_listing(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     service, source, _, settings = both.one.fs.cache.data.for_warming()
     blocks, counts = Blocks(service, source, settings, both.one.fs), count_requests(both.one, monkeypatch)
     await blocks.fetch_maps(await both.two.ino("d"))
-    items = {one.name: one.ino for one in await blocks.listed(await both.two.ino("d"))}
+    items = {entry.name: entry.ino for entry in await blocks.listed(await both.two.ino("d"))}
     assert [len(blocks.known(items[name])) for name in (b"0", b"1", b"2")] == [0, 0, 1]
     assert counts == {"first_chunks": 1}
 
@@ -171,7 +173,9 @@ async def test_a_pause_ends_the_lookahead_and_drops_unread_files(both: Scene) ->
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-async def test_a_lookup_brings_a_chunk_that_lasts_until_a_change(both: Scene, is_changed: bool, monkeypatch) -> None:
+async def test_a_chunk_prefetched_by_a_lookup_is_valid_until_the_file_changes(
+    both: Scene, is_changed: bool, monkeypatch
+) -> None:
     monkeypatch.setattr(both.one.fs.listings._credit, "next_page", lambda _: 0)
     await begin_reading(both.one)
     counts = count_requests(both.one, monkeypatch)
@@ -182,18 +186,18 @@ async def test_a_lookup_brings_a_chunk_that_lasts_until_a_change(both: Scene, is
     assert is_changed or counts == {"lookup": 1}
 
 
-async def test_a_lookup_that_a_leased_write_overtakes_brings_no_old_contents(both: Scene, monkeypatch) -> None:
-    one = both.one
-    await one.mkdir("own")
-    await one.write("own/f", b"old")
-    await one.sync()
-    assert await one.holds("own/f")
-    request = pb.Request(lookup=pb.Lookup(parent=await one.ino("own"), name=b"f", first_chunk=True))
+async def test_a_lookup_overtaken_by_a_leased_write_returns_no_stale_contents(both: Scene, monkeypatch) -> None:
+    mount = both.one
+    await mount.mkdir("own")
+    await mount.write("own/f", b"old")
+    await mount.sync()
+    assert await mount.holds("own/f")
+    request = pb.Request(lookup=pb.Lookup(parent=await mount.ino("own"), name=b"f", first_chunk=True))
     with monkeypatch.context() as patch:  # as if the file had joined the local state only after the request
-        patch.setattr(one.meta.router, "_read_here", lambda *_: None)
-        asking = one.meta.read(request)
-    await one.write("own/f", b"newer")
-    response = await asking
+        patch.setattr(mount.meta.router, "_read_locally", lambda *_: None)
+        pending = mount.meta.read(request)
+    await mount.write("own/f", b"newer")
+    response = await pending
     assert Attr(response.attr).fields.size == len(b"newer")
     assert b"old" not in response.first_chunk
 
@@ -201,19 +205,21 @@ async def test_a_lookup_that_a_leased_write_overtakes_brings_no_old_contents(bot
 @pytest.mark.parametrize("prefetch", [True, False])
 async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, prefetch: bool, monkeypatch) -> None:
     both.one.fs = FileSystem(both.one.meta, both.one.data, FileSystemOptions(prefetch=prefetch))
-    one, counts = both.one, count_requests(both.one, monkeypatch)
-    monkeypatch.setattr(one.meta, "attachment", replace(one.meta.attachment, snapshot=1))
-    service, source, _, settings = one.fs.cache.data.for_warming()
-    blocks, found = Blocks(service, source, settings, one.fs), {}
+    mount, counts = both.one, count_requests(both.one, monkeypatch)
+    monkeypatch.setattr(mount.meta, "attachment", replace(mount.meta.attachment, snapshot=1))
+    service, source, _, settings = mount.fs.cache.data.for_warming()
+    blocks, blocks_by_ino = Blocks(service, source, settings, mount.fs), {}
     for ino in [await both.two.ino(f"d/{number}") for number in range(FILES)]:
-        found[ino] = await blocks.in_bulk(ino, 0, 1 << 20)
-        await until(lambda: not one.fs.listings._walks)
+        blocks_by_ino[ino] = await blocks.in_bulk(ino, 0, 1 << 20)
+        await until(lambda: not mount.fs.listings._walks)
     assert counts["read_slices"] == FIRST
-    assert found == {ino: await blocks.of(ino, 0) for ino in found}
+    assert blocks_by_ino == {ino: await blocks.of(ino, 0) for ino in blocks_by_ino}
 
 
 @pytest.mark.full
-async def test_a_listing_settles_many_names_that_another_mount_has_added(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_names_added_by_another_mount_are_fetched_by_listing_not_by_lookups(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert await both.one.fs.listings.with_maps(await both.one.ino("d"))
     paths = [f"d/new{number}" for number in range(40)]
     for path in paths:
@@ -222,22 +228,24 @@ async def test_a_listing_settles_many_names_that_another_mount_has_added(both: S
     counts = count_requests(both.one, monkeypatch)
     for path in paths:
         assert await both.one.find(path)
-    assert counts["readdir"] == 2  # the free page, and one that its use has paid for
-    assert counts["lookup"] <= MISSES + 1  # and "d"
+    assert counts["readdir"] == 2  # the free first page, and a second that its hits have earned
+    assert counts["lookup"] <= MISSES + 1  # plus the lookup of "d"
 
 
-async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    two = both.two
-    two.fs.cache.kernel = mock.Mock(**{"cleared.return_value": None, "settled.return_value": None})
-    two.fs.cache.late_holds._after_s = 3600
-    await begin_reading(two, FIRST + 2)
-    counts = count_requests(two, monkeypatch)
-    assert [await two.read(f"d/{number}") for number in (7, 8)] == [contents(7), contents(8)]
+async def test_listings_prefetch_a_mounts_own_files_if_the_kernel_has_not_cached_them(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mount = both.two
+    mount.fs.cache.kernel = mock.Mock(**{"cleared.return_value": None, "settled.return_value": None})
+    mount.fs.cache.late_holds._after_s = 3600
+    await begin_reading(mount, FIRST + 2)
+    counts = count_requests(mount, monkeypatch)
+    assert [await mount.read(f"d/{number}") for number in (7, 8)] == [contents(7), contents(8)]
     assert not counts
 
 
 @pytest.mark.full
-async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_lookahead_continues_in_a_directory_that_has_grown(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(both.one.fs.listings._credit, "_clock", lambda: 0.0)
     await begin_reading(both.one)
     paths = [f"d/new{number}" for number in range(30)]
@@ -251,7 +259,7 @@ async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, 
 
 
 async def test_a_reader_that_opens_with_o_rdwr_needs_no_requests(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As mdtest does."""
+    """mdtest opens the files that it reads with O_RDWR."""
     fs, counts = both.one.fs, count_requests(both.one, monkeypatch)
     for number in range(FILES):
         ino = await both.one.ino(f"d/{number}")

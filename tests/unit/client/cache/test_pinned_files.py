@@ -1,4 +1,4 @@
-"""Files that programs have read need no request, although they are too many for the caches of attributes and directories."""
+"""Files that programs have read stay pinned, and need no request even if they overflow the attribute and directory caches."""
 
 from __future__ import annotations
 
@@ -31,38 +31,40 @@ async def epoch(fs: FileSystem) -> list[int]:
 
 @pytest.fixture(params=["_limit", "huge"])
 async def fs(request: pytest.FixtureRequest, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> FileSystem:
-    """It has read all files. Then the directory has exceeded one of the two limits."""
+    """A mount that has read all files, after which the directory has exceeded one of the two cache limits."""
     meta.attachment = replace(meta.attachment, cached_opens=True)
     meta.populate(ROOT, NAMES)
-    made = mount(meta, attrs_max=4, hold_after_s=3600, atime="noatime")
-    made.attach_kernel(Kernel())
-    await epoch(made)
+    fs = mount(meta, attrs_max=4, hold_after_s=3600, atime="noatime")
+    fs.attach_kernel(Kernel())
+    await epoch(fs)
     monkeypatch.setattr(dir_cache, "_CHECK_EVERY", 1)
-    setattr(made.cache.dirs, request.param, 1)
-    made.cache.dirs.grown(made.cache.dirs.at(ROOT), 1)
-    assert NAMES[0] not in made.cache.dirs.at(ROOT).names
-    return made
+    setattr(fs.cache.dirs, request.param, 1)
+    fs.cache.dirs.grown(fs.cache.dirs.at(ROOT), 1)
+    assert NAMES[0] not in fs.cache.dirs.at(ROOT).names
+    return fs
 
 
-async def test_a_later_epoch_sends_nothing(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_rereading_pinned_files_sends_no_request(fs: FileSystem, meta: LocalMeta) -> None:
     before = meta.reads
     await epoch(fs)
     assert meta.reads == before
 
 
 @pytest.mark.parametrize("how", ["own", "foreign", "missed"])
-async def test_changes_show(fs: FileSystem, meta: LocalMeta, how: str) -> None:
+async def test_changes_to_pinned_files_are_visible(fs: FileSystem, meta: LocalMeta, how: str) -> None:
     inodes = await epoch(fs)
     if how == "own":
         await fs.attributes.setattr(inodes[0], AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, OWNER)
         await fs.names.rename(ROOT, b"1", ROOT, b"2", 0, OWNER)
         await fs.names.rename(ROOT, b"3", ROOT, b"4", RENAME_EXCHANGE, OWNER)
     else:
-        told = how == "foreign"
-        meta.foreign(setattr=pb.SetAttr(ino=inodes[0], valid=1, mode=0o600), told=told)
-        meta.foreign(rename=pb.Rename(parent=ROOT, name=b"1", parent2=ROOT, name2=b"2"), told=told)
-        meta.foreign(rename=pb.Rename(parent=ROOT, name=b"3", parent2=ROOT, name2=b"4", flags=RENAME_EXCHANGE), told=told)
-        if not told:
+        is_notified = how == "foreign"
+        meta.foreign(setattr=pb.SetAttr(ino=inodes[0], valid=1, mode=0o600), told=is_notified)
+        meta.foreign(rename=pb.Rename(parent=ROOT, name=b"1", parent2=ROOT, name2=b"2"), told=is_notified)
+        meta.foreign(
+            rename=pb.Rename(parent=ROOT, name=b"3", parent2=ROOT, name2=b"4", flags=RENAME_EXCHANGE), told=is_notified
+        )
+        if not is_notified:
             meta.reset("lost")
     for name in NAMES[5:]:  # the changed files leave the small caches again
         await lookup(fs, ROOT, name)
@@ -71,13 +73,13 @@ async def test_changes_show(fs: FileSystem, meta: LocalMeta, how: str) -> None:
     assert await lookup(fs, ROOT, b"1") is None
 
 
-async def test_no_name_is_pinned_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_pinned_names_are_dropped_when_another_mount_leases_the_directory(fs: FileSystem, meta: LocalMeta) -> None:
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), told=False)
     fs.cache.forget(pb.WatchEnded(ino=ROOT, entries=True))
     assert await lookup(fs, ROOT, b"0") is None
 
 
-async def test_their_memory_is_bounded(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_pinned_files_and_names_is_bounded(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     fs.forget(await epoch(fs))
     assert not fs.cache.attrs.pinned
     monkeypatch.setattr(attr_cache, "PINNED_MAX", 5)

@@ -59,14 +59,14 @@ async def reader(tmp_path: Path) -> AsyncIterator[Reader]:
 @pytest.mark.parametrize("shards", [128, pytest.param(1024, marks=pytest.mark.full)])
 async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader: Reader, shards: int) -> None:
     code, checkpoint = await reader.fill("code", 40), await reader.fill("checkpoint", shards)
-    await reader.use(code)  # which earns nothing in another directory
-    assert (await reader.use(checkpoint[-8:]))["entries"] <= FIRST_PAGE + 2  # those of the root
+    await reader.use(code)  # this earns no credit for another directory
+    assert (await reader.use(checkpoint[-8:]))["entries"] <= FIRST_PAGE + 2  # plus the root's two entries
 
 
 @pytest.mark.parametrize("files", [200, pytest.param(1500, marks=pytest.mark.full)])
 @pytest.mark.parametrize("call", ["find", "read"])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-async def test_a_whole_directory_takes_few_requests(reader: Reader, files: int, call: str, is_shuffled: bool) -> None:
+async def test_reading_a_whole_directory_takes_few_requests(reader: Reader, files: int, call: str, is_shuffled: bool) -> None:
     paths = await reader.fill("data", files)
     counts = await reader.use(random.Random(1).sample(paths, files) if is_shuffled else paths, call)
     assert counts["requests"] <= UNPAID_MISSES + files // 30

@@ -1,6 +1,6 @@
 """Every prefetcher stops when its results go unused, and does nothing with `--no-prefetch`.
 
-Each scenario starts one prefetcher, and ignores what it brings. It returns how many entries or blocks were fetched in vain.
+Each scenario starts one prefetcher and ignores its results. It returns the number of wasted entries or blocks.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ async def packs(site: Site) -> int:
 
 
 LATE = random.Random(0).sample(range(FILES // 2, FILES), 200)
-#: With the most that each may waste.
+#: Each scenario, with the maximum that it may waste.
 PREFETCHERS = {
     "listings": (partial(metadata, counted="entries", lookups=LATE), RESERVE + PAGE),
     "the next page": (next_page, PAGE),
@@ -151,14 +151,16 @@ PREFETCHERS = {
 
 @pytest.mark.parametrize("prefetch", [True, pytest.param(False, marks=pytest.mark.full)])
 @pytest.mark.parametrize("prefetcher", PREFETCHERS)
-async def test_little_is_fetched_in_vain(prefetcher: str, prefetch: bool, tmp_path: Path, monkeypatch) -> None:
+async def test_each_prefetcher_wastes_only_a_bounded_amount(
+    prefetcher: str, prefetch: bool, tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setattr(models, "AHEAD_BYTES", 4 * BLOCK)
     scenario, waste_max = PREFETCHERS[prefetcher]
     waste = await scenario(Site(tmp_path, prefetch))
     assert 0 < waste <= waste_max if prefetch else waste == 0
 
 
-async def test_a_refused_listing_is_not_tried_after_each_lookup(tmp_path: Path) -> None:
+async def test_a_refused_listing_is_not_retried_after_each_lookup(tmp_path: Path) -> None:
     async def refuse_listings(request: pb.Request) -> pb.Response:
         if request.HasField("readdir"):
             site.counts["refused"] += 1
@@ -186,7 +188,7 @@ async def test_a_rank_that_skips_files_leaves_credit_for_other_directories(tmp_p
 
 
 @pytest.mark.parametrize("change", ["remove", "doubt"])
-async def test_a_prefetched_name_leaves_no_trace_when_it_goes(change: str, tmp_path: Path) -> None:
+async def test_a_removed_or_doubted_name_is_no_longer_marked_as_prefetched(change: str, tmp_path: Path) -> None:
     async with (site := Site(tmp_path, True)).mounted() as fs:
         await site.use(fs, range(5))
         assert b"9" in fs.cache.dirs.at(ROOT).prefetched

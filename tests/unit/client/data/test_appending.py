@@ -1,4 +1,4 @@
-"""Two mounts append to one file: each write is there completely and once, whatever the mounts know of each other."""
+"""Two mounts append to one file. Each write appears whole and exactly once, however stale their views are."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ INLINE = 512
 
 
 class Mounts(ManualMount):
-    """Two of them, A and B, which share their threads."""
+    """Two mounts that share their threads, and have the same file open as `a` and `b`."""
 
     def __init__(self) -> None:
         super().__init__(DataSettings("vol", block_bytes=BLOCK, inline_bytes=INLINE, buffer_bytes=60 * BLOCK))
@@ -31,7 +31,7 @@ class Mounts(ManualMount):
         self.a, self.b = self.open(), other.file(self.service.attr())
 
     async def append(self, file: StoredFile, data: bytes) -> None:
-        """As a handle with O_APPEND does."""
+        """Append `data` as a handle with O_APPEND does."""
         if file.mixes(file.append_at, len(data), True):
             await self.do(file.flush())
         waiting = file.write(file.append_at, memoryview(data), False, append=True)
@@ -42,13 +42,13 @@ class Mounts(ManualMount):
         return await read(file, offset, size, self.threads)
 
     async def content(self, offset: int = 0) -> bytes:
-        """As a third mount reads it."""
+        """Return the file's contents as a third mount reads them."""
         path = StoreDataPath(self.store, self.service, DataSettings("vol", block_bytes=BLOCK), threads=self.threads)
         return await self.read(path.file(self.service.attr()), offset)
 
 
 @pytest.mark.parametrize("size", [5, INLINE + 1, 3 * BLOCK + 5])
-async def test_nothing_is_lost_when_neither_knows_of_the_other(size: int) -> None:
+async def test_concurrent_appends_from_two_mounts_lose_nothing(size: int) -> None:
     mounts = Mounts()
     for _ in range(3):
         await mounts.append(mounts.a, b"a" * size)
@@ -58,7 +58,7 @@ async def test_nothing_is_lost_when_neither_knows_of_the_other(size: int) -> Non
     assert await mounts.content() == (b"b" * size + b"a" * size) * 3
 
 
-async def test_what_was_appended_before_and_after_a_flush_stays_in_order() -> None:
+async def test_appends_before_and_after_a_flush_stay_in_order() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"1" * 600)
     flush = mounts.a.flush()
@@ -71,7 +71,7 @@ async def test_what_was_appended_before_and_after_a_flush_stays_in_order() -> No
     assert await mounts.content() == b"other" + b"1" * 600 + b"23"
 
 
-async def test_the_appender_sees_its_data_where_it_will_be() -> None:
+async def test_an_appender_reads_its_uncommitted_data_after_other_mounts_appends() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"mine")
     await mounts.append(mounts.b, b"others, ")
@@ -81,7 +81,7 @@ async def test_the_appender_sees_its_data_where_it_will_be() -> None:
     assert await mounts.read(mounts.a) == b"others, mine"
 
 
-async def test_across_the_end_of_a_chunk() -> None:
+async def test_a_displaced_append_can_cross_a_chunk_boundary() -> None:
     mounts = Mounts()
     mounts.a.refresh(mounts.service.set_size(INO, CHUNK_BYTES - 700))
     mounts.b.refresh(mounts.service.attr())
@@ -92,7 +92,7 @@ async def test_across_the_end_of_a_chunk() -> None:
     assert await mounts.content(CHUNK_BYTES - 700) == b"b" * 600 + b"a" * 600
 
 
-async def test_ordinary_writes_on_the_same_mount_keep_their_place() -> None:
+async def test_ordinary_writes_mixed_with_appends_keep_their_offsets() -> None:
     mounts = Mounts()
     mounts.a.write(0, memoryview(b"0123456789"), False)
     await mounts.append(mounts.a, b"end")
@@ -104,7 +104,7 @@ async def test_ordinary_writes_on_the_same_mount_keep_their_place() -> None:
     assert await mounts.content() == b"01xx456789bend"
 
 
-async def test_a_log_that_was_cut_elsewhere_gets_no_hole() -> None:
+async def test_an_append_after_a_truncate_by_another_mount_leaves_no_hole() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"old" * 100)
     await mounts.do(mounts.a.flush())
@@ -114,12 +114,12 @@ async def test_a_log_that_was_cut_elsewhere_gets_no_hole() -> None:
     assert await mounts.content() == b"new"
 
 
-async def test_whether_the_data_was_moved_is_told() -> None:
+async def test_on_commit_reports_whether_appended_data_was_moved() -> None:
     mounts = Mounts()
-    told: list[bool] = []
+    moved_flags: list[bool] = []
 
     def note(attr: Attr, moved: bool) -> None:
-        told.append(moved)
+        moved_flags.append(moved)
 
     mounts.paths[0].on_commit = note
     await mounts.append(mounts.a, b"a")
@@ -128,10 +128,10 @@ async def test_whether_the_data_was_moved_is_told() -> None:
     await mounts.do(mounts.b.flush())
     await mounts.append(mounts.a, b"a")
     await mounts.do(mounts.a.flush())
-    assert told == [False, True]
+    assert moved_flags == [False, True]
 
 
-async def test_data_that_may_not_be_inline_is_put_in_objects() -> None:
+async def test_an_append_refused_as_inline_data_is_stored_as_an_object() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"small")
     mounts.service.refuse = errno.EOPNOTSUPP
@@ -141,7 +141,7 @@ async def test_data_that_may_not_be_inline_is_put_in_objects() -> None:
     assert mounts.paths[0].stats()["dirty_bytes"] == 0
 
 
-async def test_a_lost_answer_is_an_error_and_no_second_append() -> None:
+async def test_a_lost_commit_reply_gives_eio_and_does_not_append_twice() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"once")
     mounts.service.lose = "after"

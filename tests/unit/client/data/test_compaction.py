@@ -1,4 +1,4 @@
-"""What is worth copying, and that copying changes nothing but where the bytes are."""
+"""Compaction: which extents it copies, and that it never changes a file's contents."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data import compaction
 from keelfs.client.data.background_compaction import EXTENTS_PAUSED, PAUSE_S
-from keelfs.client.data.compaction import ASKED, BY_ITSELF, Range, plan
+from keelfs.client.data.compaction import IN_BACKGROUND, ON_REQUEST, Range, plan
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX, Extent
 from keelfs.core.ops import compact_chunk
@@ -30,45 +30,45 @@ SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
 
 
 def row(*fields: tuple[int, int, int, int]) -> list[SliceExtent]:
-    """Position, length, slice, size of the slice; from its start."""
+    """Build extents from (position, length, slice ID, slice size). Each begins at the start of its slice."""
     return [SliceExtent(pos, length, slice_id, 0, size, False) for pos, length, slice_id, size in fields]
 
 
-def test_neighbours_become_one_and_holes_stay() -> None:
+def test_adjacent_extents_are_merged_and_holes_are_kept() -> None:
     extents = row((0, 10, 1, 10), (10, 10, 2, 10), (30, 10, 3, 10))
-    found = plan(extents, BLOCK, ASKED)
-    assert found == ([Range(0, 20), Range(30, 10)], extents, 3, 0, False)
+    chunk_plan = plan(extents, BLOCK, ON_REQUEST)
+    assert chunk_plan == ([Range(0, 20), Range(30, 10)], extents, 3, 0, False)
 
 
 def test_one_whole_slice_is_left_alone() -> None:
-    assert plan(row((0, 10, 1, 10)), BLOCK, ASKED) is None
-    assert plan(row((0, 10, 1, 10), (20, 5, ZEROS, 0)), BLOCK, ASKED) is None
-    assert plan([], BLOCK, ASKED) is None
+    assert plan(row((0, 10, 1, 10)), BLOCK, ON_REQUEST) is None
+    assert plan(row((0, 10, 1, 10), (20, 5, ZEROS, 0)), BLOCK, ON_REQUEST) is None
+    assert plan([], BLOCK, ON_REQUEST) is None
 
 
-def test_large_extents_of_living_slices_stay() -> None:
+def test_large_extents_are_copied_only_if_their_slice_is_mostly_dead() -> None:
     extents = row((0, 8 * BLOCK, 1, 9 * BLOCK), (8 * BLOCK, 10, 2, 10), (8 * BLOCK + 10, 10, 3, 10))
-    found = plan(extents, BLOCK, ASKED)
-    assert found is not None
-    assert found.ranges == [Range(8 * BLOCK, 20)]
+    chunk_plan = plan(extents, BLOCK, ON_REQUEST)
+    assert chunk_plan is not None
+    assert chunk_plan.ranges == [Range(8 * BLOCK, 20)]
     mostly_dead = row((0, 2 * BLOCK, 1, 9 * BLOCK))
-    found = plan(mostly_dead, BLOCK, ASKED)
-    assert found is not None
-    assert found.freed_bytes == 7 * BLOCK
+    chunk_plan = plan(mostly_dead, BLOCK, ON_REQUEST)
+    assert chunk_plan is not None
+    assert chunk_plan.freed_bytes == 7 * BLOCK
 
 
-def test_a_mount_does_by_itself_only_what_pays() -> None:
+def test_automatic_compaction_needs_more_extents_than_a_requested_one() -> None:
     few = row(*((10 * n, 10, n + 1, 10) for n in range(20)))
     many = row(*((10 * n, 10, n + 1, 10) for n in range(300)))
-    assert plan(few, BLOCK, ASKED) is not None
-    assert plan(few, BLOCK, BY_ITSELF) is None
-    assert plan(many, BLOCK, BY_ITSELF) is not None
+    assert plan(few, BLOCK, ON_REQUEST) is not None
+    assert plan(few, BLOCK, IN_BACKGROUND) is None
+    assert plan(many, BLOCK, IN_BACKGROUND) is not None
 
 
-def test_both_sides_name_extents_alike() -> None:
-    seen = [(0, 10, 1, 0, 10, False), (10, 5, 7, 3, 90, True), (20, 5, ZEROS, 0, 0, False)]
-    ours = compaction.digest([SliceExtent(*one) for one in seen])
-    assert ours == compact_chunk.digest([Extent(*one) for one in seen])
+def test_client_and_core_compute_the_same_extent_digest() -> None:
+    extents = [(0, 10, 1, 0, 10, False), (10, 5, 7, 3, 90, True), (20, 5, ZEROS, 0, 0, False)]
+    client_digest = compaction.digest([SliceExtent(*fields) for fields in extents])
+    assert client_digest == compact_chunk.digest([Extent(*fields) for fields in extents])
 
 
 class World(ManualMount):
@@ -78,11 +78,11 @@ class World(ManualMount):
 
     async def write(self, *ranges: tuple[int, int], flush: bool = True) -> None:
         file = self.open()
-        for at, length in ranges:
-            data = bytes((at + length + n) % 255 + 1 for n in range(length))
-            file.write(at, memoryview(data), False)
-            self.content += bytes(max(at + length - len(self.content), 0))
-            self.content[at : at + length] = data
+        for offset, length in ranges:
+            data = bytes((offset + length + n) % 255 + 1 for n in range(length))
+            file.write(offset, memoryview(data), False)
+            self.content += bytes(max(offset + length - len(self.content), 0))
+            self.content[offset : offset + length] = data
             if flush:
                 await pump(file.flush(), self.threads)
         await pump(file.flush(), self.threads)
@@ -90,12 +90,12 @@ class World(ManualMount):
 
     async def read(self) -> bytes:
         file = self.open()
-        found = await read(file, 0, len(self.content) + 1, self.threads)
+        data = await read(file, 0, len(self.content) + 1, self.threads)
         file.close()
-        return found
+        return data
 
     def forget_dead(self) -> None:
-        """What the delete queue does in the end."""
+        """Delete the objects of unused slices, as the delete queue eventually does."""
         live = self.service.live()
         for key in list(self.store.objects):
             if int(key.rpartition("/")[2].split("_")[0]) not in live:
@@ -112,13 +112,13 @@ def test_a_compacted_chunk_reads_the_same(budget: Budget) -> None:
             world = World()
             await world.write(*ranges)
             before = len(world.service.extents())
-            gain = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
+            gain = await pump(world.path.compactor().compact(INO, 0, ON_REQUEST), world.threads)
             after = world.service.extents()
             assert len(after) == before - gain.pieces
             world.forget_dead()
             assert await world.read() == world.content
-            again = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
-            assert not any(again)
+            second_gain = await pump(world.path.compactor().compact(INO, 0, ON_REQUEST), world.threads)
+            assert not any(second_gain)
             assert world.service.extents() == after
             assert not world.service.open_numbers
             await pump(world.path.close(), world.threads)
@@ -128,10 +128,10 @@ def test_a_compacted_chunk_reads_the_same(budget: Budget) -> None:
     budget.run_property(check)
 
 
-async def test_a_chunk_that_changes_is_not_touched_and_nothing_is_left() -> None:
+async def test_a_write_during_compaction_is_not_lost_and_no_slice_number_leaks() -> None:
     world = World()
     await world.write((0, 5000), (5000, 5000))
-    copying = asyncio.ensure_future(world.path.compactor().compact(INO, 0, ASKED))
+    copying = asyncio.ensure_future(world.path.compactor().compact(INO, 0, ON_REQUEST))
     while len(world.store.objects) < 3:  # the copy is stored and not committed
         await asyncio.sleep(0)
         if world.threads.jobs:
@@ -144,37 +144,37 @@ async def test_a_chunk_that_changes_is_not_touched_and_nothing_is_left() -> None
     assert not world.service.open_numbers
 
 
-async def test_a_store_that_fails_leaves_the_chunk_as_it_was() -> None:
+async def test_a_store_failure_during_compaction_leaves_the_chunk_unchanged() -> None:
     world = World()
     await world.write((0, 5000), (5000, 5000))
     before = world.service.extents()
     world.store.fail_puts.append(ObjectStoreError("broken", transient=False))
     with pytest.raises(FsError):
-        await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
+        await pump(world.path.compactor().compact(INO, 0, ON_REQUEST), world.threads)
     assert world.service.extents() == before
     assert len(world.store.objects) == 2
     assert not world.service.open_numbers
 
 
-async def test_a_copy_whose_commit_had_no_clear_answer_stays() -> None:
+async def test_a_compacted_copy_is_kept_if_the_commit_reply_is_lost() -> None:
     world = World()
     await world.write((0, 5000), (5000, 5000))
-    done = world.service.compact
+    real_compact = world.service.compact
 
-    async def lost(*arguments: object, **_: bool) -> int:
-        await done(*arguments)  # type: ignore[arg-type]
+    async def lose_reply(*arguments: object, **_: bool) -> int:
+        await real_compact(*arguments)  # type: ignore[arg-type]
         raise FsError(errno.EIO, "the session is over")
 
-    world.service.compact = lost  # type: ignore[method-assign,assignment]
+    world.service.compact = lose_reply  # type: ignore[method-assign,assignment]
     with pytest.raises(FsError):
-        await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
+        await pump(world.path.compactor().compact(INO, 0, ON_REQUEST), world.threads)
     world.forget_dead()
     assert await world.read() == world.content
 
 
 @pytest.mark.full
-async def test_a_file_written_in_many_extents_is_compacted_in_a_pause() -> None:
-    """By the mount itself, at a bounded rate, and a reader with the old map goes on."""
+async def test_a_fragmented_file_is_compacted_when_writes_pause() -> None:
+    """The mount compacts by itself, at a bounded rate, and a reader with the old chunk map still reads correctly."""
     world = World()
     ranges = [(n * 2000, 1400) for n in range(EXTENTS_PAUSED)] + [(n * 2000 + 1400, 600) for n in range(EXTENTS_PAUSED)]
     reader = StoreDataPath(world.store, world.service, SETTINGS, clock=world.clock, threads=world.threads)
@@ -188,7 +188,7 @@ async def test_a_file_written_in_many_extents_is_compacted_in_a_pause() -> None:
     world.clock.advance(2 * PAUSE_S)
 
     async def compacted() -> None:
-        while len(world.service.extents()) > 1:  # noqa: ASYNC110  # the world of a test has no event for it
+        while len(world.service.extents()) > 1:  # noqa: ASYNC110  # there is no event to wait for
             await asyncio.sleep(0)
 
     await pump(compacted(), world.threads)

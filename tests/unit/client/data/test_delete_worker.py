@@ -1,4 +1,4 @@
-"""The delete worker fails closed: nothing is reported gone that the store has not said is gone."""
+"""The delete worker fails closed: it reports a slice as deleted only after the store has confirmed the deletion."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ class Queue:
         self.takes += 1
         limit = request.take_deletes.limit
         assert BATCH_SLICES <= limit <= FINISHED_MAX
-        given = [one for one in self.waiting.values() if one.slice not in self.assigned][:limit]
-        self.assigned |= {one.slice for one in given}
-        return self._answer(pb.Response(pending_deletions=given))
+        batch = [deletion for deletion in self.waiting.values() if deletion.slice not in self.assigned][:limit]
+        self.assigned |= {deletion.slice for deletion in batch}
+        return self._answer(pb.Response(pending_deletions=batch))
 
     def change(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
         for slice_id in request.finish_deletes.slices:
@@ -75,15 +75,15 @@ class Store:
         return iter([ObjectInfo(key, 0, 0.0) for key in self.notes if key.startswith(prefix)])
 
     def delete(self, keys: Iterable[str]) -> None:
-        found = list(keys)
-        self.calls.append(found)
-        error = self.error(found)
+        key_list = list(keys)
+        self.calls.append(key_list)
+        error = self.error(key_list)
         if error is not None:
             raise error
 
 
-class PatientClock:
-    """Sleeps until the test lets it go on."""
+class GatedClock:
+    """A clock whose `sleep` blocks until the test sets `go`."""
 
     def __init__(self) -> None:
         self.slept: list[float] = []
@@ -103,7 +103,7 @@ class PatientClock:
 
 class Bench:
     def __init__(self) -> None:
-        self.queue, self.store, self.clock = Queue(), Store(), PatientClock()
+        self.queue, self.store, self.clock = Queue(), Store(), GatedClock()
         self.tasks = BackgroundTasks()
         self.worker = DeleteWorker(
             self.queue,
@@ -122,7 +122,7 @@ async def bench() -> AsyncIterator[Bench]:
     await bench.tasks.close()
 
 
-async def test_every_object_of_a_slice_is_deleted_then_it_is_reported(bench: Bench) -> None:
+async def test_all_objects_of_a_slice_are_deleted_before_it_is_reported(bench: Bench) -> None:
     bench.queue.add(1_234_567, 2 * BLOCK + 5)
     bench.queue.add(42, 7)
     bench.tasks.start(bench.worker.run())
@@ -139,7 +139,7 @@ async def test_every_object_of_a_slice_is_deleted_then_it_is_reported(bench: Ben
     assert bench.worker.deleted == 2
 
 
-async def test_it_sleeps_until_woken(bench: Bench) -> None:
+async def test_an_idle_worker_sleeps_until_woken(bench: Bench) -> None:
     bench.tasks.start(bench.worker.run())
     await until(lambda: bench.queue.takes == 1)
     bench.queue.add(5, 1)
@@ -148,7 +148,7 @@ async def test_it_sleeps_until_woken(bench: Bench) -> None:
     await until(lambda: bench.queue.takes == 3)
 
 
-async def test_a_store_that_is_away_leaves_everything_in_the_queue_and_is_tried_again(bench: Bench) -> None:
+async def test_a_store_outage_leaves_deletions_queued_and_is_retried_with_backoff(bench: Bench) -> None:
     bench.store.error = lambda keys: ObjectStoreError("refused", transient=True)
     bench.queue.add(1, 1)
     bench.queue.add(2, 1)
@@ -167,7 +167,7 @@ async def test_a_store_that_is_away_leaves_everything_in_the_queue_and_is_tried_
     await until(lambda: not bench.queue.waiting)
 
 
-async def test_one_bad_object_does_not_keep_the_rest(bench: Bench) -> None:
+async def test_one_undeletable_object_does_not_block_other_deletions(bench: Bench) -> None:
     bench.store.error = lambda keys: ObjectDenied("no") if any("/2_" in key for key in keys) else None
     for slice_id in (1, 2, 3):
         bench.queue.add(slice_id, 1)
@@ -176,7 +176,7 @@ async def test_one_bad_object_does_not_keep_the_rest(bench: Bench) -> None:
     assert set(bench.queue.waiting) == {2}
 
 
-async def test_any_other_failure_of_the_store_fails_closed_too(bench: Bench) -> None:
+async def test_an_unexpected_store_exception_leaves_the_deletion_queued(bench: Bench) -> None:
     bench.store.error = lambda keys: RuntimeError("a defect")
     bench.queue.add(1, 1)
     bench.tasks.start(bench.worker.run())
@@ -184,7 +184,7 @@ async def test_any_other_failure_of_the_store_fails_closed_too(bench: Bench) -> 
     assert set(bench.queue.waiting) == {1}
 
 
-async def test_an_error_of_the_service_is_waited_out(bench: Bench) -> None:
+async def test_the_worker_retries_after_an_error_of_the_metadata_service(bench: Bench) -> None:
     bench.queue.error = errno.EIO
     bench.queue.add(1, 1)
     bench.tasks.start(bench.worker.run())
@@ -196,7 +196,7 @@ async def test_an_error_of_the_service_is_waited_out(bench: Bench) -> None:
     await until(lambda: not bench.queue.waiting)
 
 
-async def test_nothing_of_another_volume_or_of_impossible_size_is_touched(bench: Bench) -> None:
+async def test_slices_of_another_volume_or_of_impossible_size_are_not_deleted(bench: Bench) -> None:
     bench.queue.add(1, 1, volume_id=8)
     bench.queue.add(2, (64 << 20) + 1)
     bench.queue.add(3, 1)
@@ -213,7 +213,7 @@ async def test_a_slice_without_objects_is_just_reported(bench: Bench) -> None:
     assert bench.store.calls == []
 
 
-async def test_what_another_volume_needs_stays_and_counts_as_done(bench: Bench) -> None:
+async def test_objects_shared_with_another_volume_are_kept_but_reported_as_done(bench: Bench) -> None:
     borrowed, own = 1 << 48, 2 << 48
     origins = {1: Origin("other", False), 2: Origin("old", True)}
     worker = DeleteWorker(
@@ -231,7 +231,7 @@ async def test_what_another_volume_needs_stays_and_counts_as_done(bench: Bench) 
     assert bench.store.calls == [["data/chunks/0/0/21_0_1", "old/chunks/0/0/6_0_1"]]
 
 
-async def test_a_note_that_cannot_be_read_keeps_everything(bench: Bench) -> None:
+async def test_an_unparsable_sharing_note_protects_all_objects(bench: Bench) -> None:
     bench.store.notes = ["data/shared/of a newer program"]
     bench.queue.add(10**9, 1)
     bench.tasks.start(bench.worker.run())

@@ -1,5 +1,8 @@
-"""A file on the data path against a plain byte array: writes, reads, holes, truncates, flushes that overlap with all of it,
-a store that fails now and then, and readers who come fresh."""
+"""Compares a file on the data path with a plain byte array.
+
+The random steps include writes, reads, holes, truncates, concurrent flushes, occasional store failures, and reopens with empty
+caches.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.compaction import ASKED
+from keelfs.client.data.compaction import ON_REQUEST
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import object_keys
@@ -40,7 +43,7 @@ lengths = st.one_of(st.integers(1, 200), st.integers(1, 3 * BLOCK), st.sampled_f
 
 
 def _expect(error: FsError, *numbers: int) -> None:
-    """Refusals of other kinds are not among what the machine provokes."""
+    """Re-raise `error` unless its errno is among `numbers`, the errors that the machine provokes on purpose."""
     if error.errno not in numbers:
         raise error
 
@@ -56,7 +59,7 @@ class FileMachine(RuleBasedStateMachine):
         self.threads = ManualThreads()
         self.clock = ManualClock()
         self.settings = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512, buffer_bytes=64 * BLOCK)
-        self.content = mmap.mmap(-1, CHUNK_BYTES + 8 * NEAR, mmap.MAP_PRIVATE)  # what is not touched costs nothing
+        self.content = mmap.mmap(-1, CHUNK_BYTES + 8 * NEAR, mmap.MAP_PRIVATE)  # untouched pages use no memory
         self.size = 0
         self.ticks = 0
         self.flushes: list[asyncio.Task[object]] = []
@@ -89,11 +92,11 @@ class FileMachine(RuleBasedStateMachine):
 
     def _with_data(self, start: int, end: int) -> list[tuple[int, int]]:
         """Find the pieces of a range of the model that are not all zeros, each as offset and length."""
-        pieces = [(at, min(BLOCK, end - at)) for at in range(start, end, BLOCK)]
-        return [(at, length) for at, length in pieces if self.content[at : at + length] != bytes(length)]
+        pieces = [(offset, min(BLOCK, end - offset)) for offset in range(start, end, BLOCK)]
+        return [(offset, length) for offset, length in pieces if self.content[offset : offset + length] != bytes(length)]
 
     def _has_appended(self) -> bool:
-        """Whether appended data is not committed yet. No other write may reach it before."""
+        """Whether there is uncommitted appended data, which must be committed before another write may overlap it."""
         return self.file.mixes(0, len(self.content), append=False)
 
     def _write(self, offset: int, data: bytes, *, append: bool = False) -> None:
@@ -117,7 +120,8 @@ class FileMachine(RuleBasedStateMachine):
         try:
             return self.loop.run_until_complete(read(self.file, offset, size, self.threads))
         except FsError as error:
-            # After another client's append, only a commit tells where our appended data lies, so the read fails with it.
+            # After another client's append, only a commit determines the offset of our appended data. If that commit fails, so
+            # does the read.
             assert self.file._is_displaced  # noqa: SLF001
             _expect(error, errno.ENOSPC, errno.EDQUOT)
         self._settle()
@@ -144,14 +148,14 @@ class FileMachine(RuleBasedStateMachine):
         try:
             self._write(offset, (pattern * (length // len(pattern) + 1))[:length])
         except FsError as error:
-            _expect(error, errno.ENOSPC)  # an upload failed for good; a flush that succeeds heals it
+            _expect(error, errno.ENOSPC)  # an upload failed permanently; a successful flush clears the error
             self._settle()
             self._flush()
-        self._go(rounds)
+        self._run_jobs(rounds)
 
     @rule(offset=offsets, shifts=st.lists(st.integers(0, BLOCK), min_size=2, max_size=4), rounds=st.integers(0, 2))
     def rewrite(self, offset: int, shifts: list[int], rounds: int) -> None:
-        """The same place again and again, so that layers of uploaded data lie upon each other."""
+        """Write the same range repeatedly, so that uploaded slices overlap."""
         for fill, shift in enumerate(shifts, 1):
             self.write(offset + shift, 2 * BLOCK, fill, rounds)
         assert self._read(offset, NEAR) == self._expected(offset, NEAR)
@@ -165,13 +169,13 @@ class FileMachine(RuleBasedStateMachine):
         cut=st.none() | st.integers(0, 40_000),
     )
     def scatter(self, offset: int, strides: list[int], length: int, steps: int, jobs: int, cut: int | None) -> None:
-        """Small runs beside each other, which share a slice when a flush comes; and perhaps a truncate among them."""
+        """Write small, nearby ranges that share a slice when flushed, and perhaps truncate in the middle of them."""
         start = offset
         for fill, stride in enumerate(strides, length):
             self.write(offset, length, fill % 255 + 1, 0)
             offset += length + stride
         self.begin_flush(steps, 0, None)
-        self._go(jobs)
+        self._run_jobs(jobs)
         if cut is not None:
             self.truncate(start + cut)
         assert self._read(start, NEAR) == self._expected(start, NEAR)
@@ -188,8 +192,8 @@ class FileMachine(RuleBasedStateMachine):
                     self._flush()
 
     @rule(sizes=st.lists(st.integers(1, 2 * BLOCK), min_size=1, max_size=4), fill=st.integers(1, 255), rounds=st.integers(0, 3))
-    def append_wherever_the_end_is(self, sizes: list[int], fill: int, rounds: int) -> None:
-        """Through a handle with O_APPEND."""
+    def append_with_o_append(self, sizes: list[int], fill: int, rounds: int) -> None:
+        """Append as a handle with O_APPEND does."""
         if self.size + sum(sizes) < len(self.content):
             for size in sizes:
                 try:
@@ -198,11 +202,11 @@ class FileMachine(RuleBasedStateMachine):
                     _expect(error, errno.ENOSPC)
                     self._settle()
                     self._flush()
-                self._go(rounds)
+                self._run_jobs(rounds)
 
     @rule(size=st.integers(1, 3000))
     def another_client_appends(self, size: int) -> None:
-        """What is appended here and not committed comes to lie behind it."""
+        """Append from another client, so that this client's uncommitted appends end up after its data."""
         if not self._has_appended():
             self._settle()
             self._flush()
@@ -236,7 +240,7 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule(steps=st.integers(0, 12), jobs=st.integers(0, 6), order=st.randoms(use_true_random=False))
     def begin_flush(self, steps: int, jobs: int, order: object) -> None:
-        """A flush that gets so far and no further for now; uploads end in any order."""
+        """Start a flush and let it run only partway. Its uploads finish in any order."""
 
         async def begin() -> None:
             self.flushes.append(asyncio.ensure_future(self.file.flush()))
@@ -251,10 +255,10 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule(rounds=st.integers(1, 8))
     def go_on(self, rounds: int) -> None:
-        self._go(rounds)
+        self._run_jobs(rounds)
 
-    def _go(self, rounds: int) -> None:
-        """Let uploads proceed by some jobs."""
+    def _run_jobs(self, rounds: int) -> None:
+        """Let the uploads advance by up to `rounds` jobs."""
 
         async def go() -> None:
             for _ in range(rounds):
@@ -276,7 +280,7 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule(size=st.one_of(offsets, st.just(0)))
     def truncate(self, size: int) -> None:
-        if self._has_appended():  # the truncation may store it first, and is refused with it
+        if self._has_appended():  # the truncate may commit appended data first, which could be refused
             self._settle()
             self._flush()
         self._run(self.file.truncate(size))
@@ -285,7 +289,7 @@ class FileMachine(RuleBasedStateMachine):
         self._cut(size)
 
     @rule(offset=offsets, steps=st.integers(0, 9), jobs=st.integers(0, 4), cut=st.integers(0, 3 * BLOCK))
-    def cut_what_is_under_way(self, offset: int, steps: int, jobs: int, cut: int) -> None:
+    def truncate_during_flush(self, offset: int, steps: int, jobs: int, cut: int) -> None:
         self.write(offset, 3 * BLOCK, steps + jobs + 1, 0)
 
         async def begin() -> None:
@@ -294,16 +298,16 @@ class FileMachine(RuleBasedStateMachine):
                 await asyncio.sleep(0)
 
         self.loop.run_until_complete(begin())
-        self._go(jobs)
+        self._run_jobs(jobs)
         self.truncate(offset + cut)
 
     def _cut(self, size: int) -> None:
-        for at, length in self._with_data(size, self.size):
-            self.content[at : at + length] = bytes(length)
+        for offset, length in self._with_data(size, self.size):
+            self.content[offset : offset + length] = bytes(length)
         self.size = size
 
     @rule(kind=st.sampled_from(["away", "full", "quota"]), times=st.integers(1, 4))
-    def trouble(self, kind: str, times: int) -> None:
+    def inject_error(self, kind: str, times: int) -> None:
         if kind == "away":
             self.store.fail_puts = [ObjectStoreError("away", transient=True)] * times
         elif kind == "full":
@@ -329,7 +333,9 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule()
     def another_client_overwrites(self) -> None:
-        """Close-to-open: what somebody else committed is seen after a refresh, and its old objects may be gone."""
+        """Overwrite from another client, and delete the replaced objects. The change must show after a refresh
+        (close-to-open).
+        """
         self._settle()
         self._flush()
         before = self.service.live()
@@ -351,12 +357,12 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule(chunk=st.integers(0, 1), steps=st.integers(0, 12), jobs=st.integers(0, 8))
     def begin_compaction(self, chunk: int, steps: int, jobs: int) -> None:
-        """By another mount, which gets so far and no further for now."""
+        """Start a compaction on another mount, and let it run only partway."""
 
         async def compact() -> None:
             path = StoreDataPath(self.store, self.service, self.settings, clock=self.clock, threads=self.threads)
             try:
-                await path.compactor().compact(INO, chunk, ASKED)
+                await path.compactor().compact(INO, chunk, ON_REQUEST)
             finally:
                 await path.close()
 
@@ -366,11 +372,11 @@ class FileMachine(RuleBasedStateMachine):
                 await asyncio.sleep(0)
 
         self.loop.run_until_complete(begin())
-        self._go(jobs)
+        self._run_jobs(jobs)
 
     @rule()
-    def dead_slices_go(self) -> None:
-        """The delete queue is worked off, whatever this mount still believes."""
+    def delete_dead_slices(self) -> None:
+        """Process the delete queue, even if this mount's cached map still refers to the slices."""
         live = self.service.live()
         for key in list(self.store.objects):
             number = int(key.rpartition("/")[2].split("_")[0])
@@ -379,30 +385,30 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule(offset=offsets)
     def seek(self, offset: int) -> None:
-        """SEEK_DATA and SEEK_HOLE may be coarse, but never pass over data, and never call a hole what holds something."""
-        if self._has_appended():  # a seek may store what was appended first, and is refused with it
+        """Check SEEK_DATA and SEEK_HOLE. They may be coarse, but must never skip data or report data as a hole."""
+        if self._has_appended():  # a seek may commit appended data first, which could be refused
             self._settle()
             self._flush()
         for whence in (os.SEEK_DATA, os.SEEK_HOLE):
             try:
-                found = self._run_seek(offset, whence)
+                position = self._run_seek(offset, whence)
             except FsError as error:
                 _expect(error, errno.ENXIO)
                 assert offset >= self.size or whence == os.SEEK_DATA
                 if offset < self.size:
                     assert not self._with_data(offset, self.size)
                 continue
-            assert offset <= found <= self.size
+            assert offset <= position <= self.size
             if whence == os.SEEK_DATA:
-                assert found < self.size
-                assert not self._with_data(offset, found)
-            elif found < self.size:
-                assert not self.content[found]
+                assert position < self.size
+                assert not self._with_data(offset, position)
+            elif position < self.size:
+                assert not self.content[position]
 
     def _run_seek(self, offset: int, whence: int) -> int:
         async def seek() -> int:
-            found = self.file.seek(offset, whence)
-            return found if isinstance(found, int) else await found
+            position = self.file.seek(offset, whence)
+            return position if isinstance(position, int) else await position
 
         return self.loop.run_until_complete(seek())
 
@@ -426,16 +432,16 @@ class FileMachine(RuleBasedStateMachine):
     def _check_the_end(self) -> None:
         self._settle()
         self._flush()
-        for at in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
-            assert self._read(at, NEAR) == self._expected(at, NEAR)
+        for offset in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
+            assert self._read(offset, NEAR) == self._expected(offset, NEAR)
         self._run(self.path.close())
         assert (self.path.transfers.budget.used, self.path.transfers.budget.uploading) == (0, 0)
         garbage = {int(key.split("/")[-1].split("_")[0]) for key in self.store.objects} - self.service.committed
         assert not garbage
         assert not self.service.open_numbers
         self._open()
-        for at in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
-            assert self._read(at, NEAR) == self._expected(at, NEAR)
+        for offset in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
+            assert self._read(offset, NEAR) == self._expected(offset, NEAR)
         self._run(self.path.close())
 
 
@@ -446,8 +452,8 @@ def test_random_file_operations_match_the_model(budget: Budget) -> None:
 
 def test_a_displaced_append_is_readable_once_the_store_has_room() -> None:
     machine = FileMachine()
-    machine.append_wherever_the_end_is([5000], fill=1, rounds=0)
+    machine.append_with_o_append([5000], fill=1, rounds=0)
     machine.another_client_appends(5)
-    machine.trouble("full", times=1)
+    machine.inject_error("full", times=1)
     machine.read(0, 6000)
     machine.teardown()

@@ -19,26 +19,26 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "write", "flush", "cut"]), RANGES), max_size=12), RANGES)
 @settings(deadline=None, max_examples=60)
-def test_growth_is_what_held_nothing(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
+def test_growth_counts_only_the_bytes_that_were_holes(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
     async def run() -> None:
         world = World()
         file = world.open()
         covered: set[int] = set()
-        for step, (at, count) in [*steps, ("look", asked)]:
-            offset, length = START + at * STEP, count * STEP
+        for step, (first, count) in [*steps, ("look", asked)]:
+            offset, length = START + first * STEP, count * STEP
             growth = file.growth(offset, length)
             if growth is None:
                 await world.do(file.locate(offset, length))
                 growth = file.growth(offset, length)
-            assert growth == STEP * len(set(range(at, at + count)) - covered)
+            assert growth == STEP * len(set(range(first, first + count)) - covered)
             if step == "write":
                 file.write(offset, memoryview(bytes(length)), False)
-                covered |= set(range(at, at + count))
+                covered |= set(range(first, first + count))
             elif step == "flush":
                 await world.do(file.flush())
             elif step == "cut":
                 await world.do(file.truncate(offset))
                 file.refresh(world.service.set_size(file.ino, offset))
-                covered -= set(range(at, 100))
+                covered -= set(range(first, 100))
 
     asyncio.run(run())

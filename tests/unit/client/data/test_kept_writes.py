@@ -1,4 +1,4 @@
-"""A block keeps long writes from immutable buffers, and behaves as if it had copied them."""
+"""A block references long writes in immutable buffers instead of copying them, with no visible difference."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ def test_kept_writes_can_be_packed() -> None:
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_contents_and_memory_stay_right_through_overwrites_and_truncations(budget: Budget) -> None:
     for seed in budget.seeds():
-        chance, extent, model, held = random.Random(seed), DirtyExtent(0, 0, BLOCK), bytearray(), 0
+        rng, extent, model, held_bytes = random.Random(seed), DirtyExtent(0, 0, BLOCK), bytearray(), 0
         for _ in range(40):
-            at = len(model) if chance.random() < 0.7 else max(len(model) - chance.randrange(len(DATA)), 0)
-            if chance.random() < 0.1:
-                held -= extent.shrink(at)
-                del model[at:]
-            with memoryview(DATA)[chance.choice((0, 0, 77, -5)) :] as data:
-                held += extent.put(at, data)
-                model[at : at + len(data)] = data
+            offset = len(model) if rng.random() < 0.7 else max(len(model) - rng.randrange(len(DATA)), 0)
+            if rng.random() < 0.1:
+                held_bytes -= extent.shrink(offset)
+                del model[offset:]
+            with memoryview(DATA)[rng.choice((0, 0, 77, -5)) :] as data:
+                held_bytes += extent.put(offset, data)
+                model[offset : offset + len(data)] = data
         extent.use = extent.length
         assert extent.contents() == model
-        assert extent.unfrozen_bytes == held
+        assert extent.unfrozen_bytes == held_bytes

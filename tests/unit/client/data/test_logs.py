@@ -1,4 +1,4 @@
-"""Files that are written in many small commits stay cheap to read, and are not copied too often for that."""
+"""Files that are written in many small commits stay cheap to read, without too much copying by compaction."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def requests_to_read(writer: ManualMount, offset: int, expected: bytes) ->
         pytest.param(3, True, 0, 200, 0, id="no inline data", marks=pytest.mark.full),
     ],
 )
-async def test_a_log_needs_few_requests(
+async def test_a_log_of_many_small_appends_is_read_with_few_requests(
     mount_count: int, reopens: bool, inline_bytes: int, line_bytes: int, start: int
 ) -> None:
     first = ManualMount(DataSettings("vol", inline_bytes=inline_bytes))
@@ -74,7 +74,7 @@ async def test_a_log_needs_few_requests(
     assert sum(extent.length for extent in first.service.extents(10) if extent.inline) <= 64 << 10
 
 
-async def test_a_log_that_the_mount_may_not_compact_is_tried_once_and_does_not_fill_the_metadata() -> None:
+async def test_a_refused_compaction_is_not_retried_and_inline_data_stays_bounded() -> None:
     mount = ManualMount(DataSettings("vol", inline_bytes=32 << 10))
     file, line = mount.open(), b"x" * (32 << 10)
     with mock.patch.object(mount.service, "compact", side_effect=Refusal(errno.EPERM)) as compact:
@@ -85,7 +85,7 @@ async def test_a_log_that_the_mount_may_not_compact_is_tried_once_and_does_not_f
 
 
 async def test_an_append_across_the_end_of_a_chunk_is_one_request() -> None:
-    """Another mount's append could come between two."""
+    """With two requests, another mount's append could land between them."""
     mount, line = ManualMount(DataSettings("vol", inline_bytes=COMMIT_BYTES_MAX)), b"x" * 100_000
     mount.service.set_size(mount.service.attr().ino, start := CHUNK_BYTES - len(line) // 2)
     with mock.patch.object(mount.service, "_send", wraps=mount.service._send) as send:  # noqa: SLF001
@@ -101,7 +101,7 @@ async def test_a_merge_keeps_the_lines_that_are_appended_while_it_copies() -> No
 
     async def compact_late(*arguments: Any, **options: Any) -> int:
         lines.append(b"other")
-        await commit(other, opened := other.open(), opened.append_at, lines[-1], append=True)
+        await commit(other, other_file := other.open(), other_file.append_at, lines[-1], append=True)
         return await compact(*arguments, **options)
 
     with mock.patch.object(mount.service, "compact", compact_late):
@@ -113,7 +113,7 @@ async def test_a_merge_keeps_the_lines_that_are_appended_while_it_copies() -> No
 
 
 @pytest.mark.parametrize("case", ["merges", "flushes the last line", "gets no answer"])
-async def test_no_merge_outlives_a_mount_that(case: str) -> None:
+async def test_no_merge_task_outlives_its_mount(case: str) -> None:
     mount, line = ManualMount(DataSettings("vol")), b"x" * PAGE
     file, before = mount.open(), asyncio.all_tasks()
     for _ in range(15):
@@ -136,7 +136,7 @@ async def test_no_merge_outlives_a_mount_that(case: str) -> None:
 
 
 @pytest.mark.parametrize("line_bytes", [3000, 6000])
-async def test_a_log_stays_in_its_lease_until_it_pauses(line_bytes: int) -> None:
+async def test_a_leased_log_is_not_merged_until_its_writer_pauses(line_bytes: int) -> None:
     mount, line = ManualMount(DataSettings("vol")), b"x" * line_bytes
     file = mount.open()
     with mock.patch.object(mount.service, "write_back_bytes", return_value=1 << 20):
@@ -149,11 +149,11 @@ async def test_a_log_stays_in_its_lease_until_it_pauses(line_bytes: int) -> None
 
 
 async def test_overwritten_pages_are_merged_without_the_rest_of_the_file() -> None:
-    mount, draw, count = ManualMount(DataSettings("vol")), random.Random(1), 100
+    mount, rng, count = ManualMount(DataSettings("vol")), random.Random(1), 100
     file, contents = mount.open(), bytearray(512 * PAGE)
     await commit(mount, file, 0, bytes(contents))
-    for offset in draw.sample(range(0, len(contents), PAGE), count):
-        contents[offset : offset + PAGE] = page = draw.randbytes(PAGE)
+    for offset in rng.sample(range(0, len(contents), PAGE), count):
+        contents[offset : offset + PAGE] = page = rng.randbytes(PAGE)
         await commit(mount, file, offset, page)
     assert await requests_to_read(mount, 0, bytes(contents)) <= 20
     assert mount.path.stats()["compacted_bytes"] <= 4 * count * PAGE

@@ -1,4 +1,4 @@
-"""Small extents that share a slice: what is packed, how it is uploaded, cut, retried, committed and read."""
+"""Packs of small extents that share a slice: how they are formed, uploaded, truncated, retried, committed and read."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAR = INLINE * INLINE_REACH
 
 
 def closed(*writes: tuple[int, int], chunk: int = 0) -> DirtyFile:
-    """A file in which (pos, length) were written, each with bytes of its own, and closed."""
+    """Write distinct bytes at each (pos, length) of a new dirty file, close its extents, and return the file."""
     dirty = DirtyFile(BLOCK, INLINE)
     for fill, (pos, length) in enumerate(writes, 1):
         dirty.write(chunk, pos, memoryview(bytes([fill % 256]) * length))
@@ -44,7 +44,7 @@ def payload(pack: Pack) -> bytes:
     return block
 
 
-def test_small_extents_are_put_one_after_the_other() -> None:
+def test_small_extents_are_packed_back_to_back_in_file_order() -> None:
     dirty = closed((FAR + 5000, 30), (FAR, 20), (FAR + 1000, 10))
     (pack,) = packs(dirty)
     assert payload(pack) == b"\2" * 20 + b"\3" * 10 + b"\1" * 30
@@ -57,15 +57,15 @@ def test_small_extents_are_put_one_after_the_other() -> None:
     assert not any(extent.is_inline for extent in dirty.closed())
 
 
-def test_what_is_not_packed() -> None:
-    """Inline extents, extents with blocks on their way, and an extent that is alone."""
+def test_inline_large_and_lone_extents_are_not_packed() -> None:
+    """A large extent is one whose full blocks are already queued for upload."""
     dirty = closed((0, 100), (FAR, BLOCK + 1), (FAR + 3 * BLOCK, 9))
     assert packs(dirty) == []
-    assert [(type(one), number) for one, number in dirty.ready] == [(DirtyExtent, 0), (DirtyExtent, 1), (DirtyExtent, 0)]
+    assert [(type(upload), number) for upload, number in dirty.ready] == [(DirtyExtent, 0), (DirtyExtent, 1), (DirtyExtent, 0)]
     assert [extent.is_inline for extent in sorted(dirty.closed(), key=lambda extent: extent.pos)] == [True, False, False]
 
 
-def test_a_pack_is_of_one_chunk() -> None:
+def test_a_pack_never_spans_chunks() -> None:
     dirty = DirtyFile(BLOCK, INLINE)
     for chunk in (1, 2):
         for pos in (0, 100):
@@ -89,8 +89,8 @@ def test_a_pack_fits_in_a_commit() -> None:
 def test_a_pack_lives_as_long_as_one_of_its_extents() -> None:
     dirty = closed((0, 50), (1000, 50), (2000, 50), chunk=1)
     (pack,) = packs(dirty)
-    freed, gone = dirty.cut(CHUNK_BYTES + 1020)
-    assert (freed, [extent.pos for extent in gone]) == (0, [2000])
+    freed, dropped = dirty.cut(CHUNK_BYTES + 1020)
+    assert (freed, [extent.pos for extent in dropped]) == (0, [2000])
     assert [(extent.pos, extent.off, extent.use) for extent in dirty.closed()] == [(0, 0, 50), (1000, 50, 20)]
     assert (pack.size, pack.gone) == (150, False)
     dirty.cut(CHUNK_BYTES)
@@ -108,7 +108,7 @@ class World(ManualMount):
         return await read(self.file, offset, size, self.threads)
 
     def scatter(self, count: int, length: int = 1000, stride: int = 3000) -> bytearray:
-        """Small writes from the second chunk's start on; what is there then."""
+        """Make `count` small writes from the start of the second chunk, and return the expected contents from there on."""
         content = bytearray(count * stride)
         for n in range(count):
             data = bytes([n % 255 + 1]) * length
@@ -126,10 +126,10 @@ async def test_random_small_writes_cost_few_objects_and_commits() -> None:
     rng = random.Random(1)
     content = bytearray(8 << 20)
     for n in range(500):
-        at = rng.randrange(FAR, len(content) - 4096)
+        offset = rng.randrange(FAR, len(content) - 4096)
         data = bytes([n % 255 + 1]) * 4096
-        content[at : at + 4096] = data
-        world.file.write(at, memoryview(data), False)
+        content[offset : offset + 4096] = data
+        world.file.write(offset, memoryview(data), False)
     content = content[: world.file.size]
     await world.do(world.file.flush())
     assert world.store.puts <= 2_048_000 // BLOCK + 3
@@ -138,7 +138,7 @@ async def test_random_small_writes_cost_few_objects_and_commits() -> None:
     assert await world.read(0, len(content)) == content
 
 
-async def test_a_request_holds_whole_packs() -> None:
+async def test_a_pack_is_never_split_across_commits() -> None:
     world = World()
     content = world.scatter(2 * PACK_EXTENTS_MAX + 50, 10, 30)
     await world.do(world.file.flush())
@@ -147,7 +147,7 @@ async def test_a_request_holds_whole_packs() -> None:
 
 
 @pytest.mark.parametrize("jobs", [0, 1])
-async def test_cut_off_before_the_commit_it_leaves_no_object(jobs: int) -> None:
+async def test_a_pack_truncated_away_before_its_commit_leaves_no_object(jobs: int) -> None:
     world = World()
     world.scatter(5)
     world.service.refuse = errno.EDQUOT
@@ -162,7 +162,7 @@ async def test_cut_off_before_the_commit_it_leaves_no_object(jobs: int) -> None:
     assert world.dirty_bytes == 0
 
 
-async def test_cut_in_part_the_rest_is_committed() -> None:
+async def test_a_partly_truncated_pack_commits_its_remaining_extents() -> None:
     world = World()
     content = world.scatter(5)
     world.service.refuse = errno.EDQUOT
@@ -171,19 +171,22 @@ async def test_cut_in_part_the_rest_is_committed() -> None:
     await world.do(world.file.truncate(CHUNK_BYTES + 3500))
     await world.do(world.file.flush())
     ((_, slices, _),) = world.service.commits
-    assert [(one.pos, one.off, one.length, one.size) for one in slices] == [(0, 0, 1000, 5000), (3000, 1000, 500, 5000)]
+    assert [(piece.pos, piece.off, piece.length, piece.size) for piece in slices] == [
+        (0, 0, 1000, 5000),
+        (3000, 1000, 500, 5000),
+    ]
     assert world.store.puts == 1
     world.file.refresh(world.service.attr())
     assert await world.read(CHUNK_BYTES, 9000) == content[:3500]
 
 
-async def test_a_pack_that_fails_stays_readable_and_is_tried_again() -> None:
+async def test_a_pack_whose_upload_fails_stays_readable_and_is_retried() -> None:
     world = World()
     content = world.scatter(5)
     world.store.fail_puts = [ObjectStoreFull("no room")]
     with pytest.raises(FsError, match="ENOSPC"):
         await world.do(world.file.flush())
-    assert world.dirty_bytes == 0  # what failed must not stop the writers of other files
+    assert world.dirty_bytes == 0  # failed data must not use the buffer and block the writers of other files
     with pytest.raises(FsError):
         world.file.write(0, memoryview(b"more"), False)
     assert await world.read(CHUNK_BYTES, len(content)) == content
@@ -194,7 +197,7 @@ async def test_a_pack_that_fails_stays_readable_and_is_tried_again() -> None:
     assert await world.read(CHUNK_BYTES, len(content)) == content
 
 
-async def test_a_failed_pack_that_is_cut_off_fails_no_more() -> None:
+async def test_truncating_away_a_failed_pack_clears_its_error() -> None:
     world = World()
     world.scatter(5)
     world.store.fail_puts = [ObjectStoreFull("no room")]
@@ -209,7 +212,7 @@ async def test_a_failed_pack_that_is_cut_off_fails_no_more() -> None:
     assert world.store.objects == {}
 
 
-async def test_uploaded_and_not_committed_it_is_read_from_the_store() -> None:
+async def test_an_uploaded_but_uncommitted_pack_is_read_from_the_store() -> None:
     world = World()
     content = world.scatter(5)
     world.service.refuse = errno.EDQUOT
@@ -220,7 +223,7 @@ async def test_uploaded_and_not_committed_it_is_read_from_the_store() -> None:
     assert world.store.gets
 
 
-async def test_given_up_it_leaves_no_object() -> None:
+async def test_a_pack_discarded_at_close_leaves_no_object() -> None:
     world = World()
     world.scatter(5)
     world.service.refuse = errno.EDQUOT
@@ -231,22 +234,22 @@ async def test_given_up_it_leaves_no_object() -> None:
     assert world.dirty_bytes == 0
 
 
-async def test_newer_data_lies_on_top_of_a_pack() -> None:
+async def test_newer_writes_override_an_uncommitted_pack() -> None:
     world = World()
     content = world.scatter(5)
     world.service.refuse = errno.EDQUOT
     with pytest.raises(FsError):
         await world.do(world.file.flush())
-    for at in (500, 3100):
-        world.file.write(CHUNK_BYTES + at, memoryview(b"new" * 50), False)
-        content[at : at + 150] = b"new" * 50
+    for offset in (500, 3100):
+        world.file.write(CHUNK_BYTES + offset, memoryview(b"new" * 50), False)
+        content[offset : offset + 150] = b"new" * 50
     await world.do(world.file.flush())
     assert await world.read(CHUNK_BYTES, len(content)) == content
     assert len(world.service.committed) == 2
 
 
 async def test_a_large_pack_is_read_in_part_or_whole() -> None:
-    """Few segments are fetched alone; many of them cost one request and not one each."""
+    """A few segments are fetched by range. Many segments cost one request, and not one each."""
     world = World(4 * BLOCK)
     content = world.scatter(4 * BLOCK // 4096, 4096, 5000)
     await world.do(world.file.flush())

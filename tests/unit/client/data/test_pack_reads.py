@@ -35,7 +35,7 @@ def test_ranks_that_read_shuffled_files_fetch_in_proportion_to_what_they_use() -
 
 
 @pytest.mark.parametrize(("readers", "per_pack"), [(1, 1.5), (10, 4)])
-def test_readers_in_order_get_whole_packs_even_after_a_shuffled_one(readers: int, per_pack: float) -> None:
+def test_sequential_readers_get_whole_packs_even_after_a_shuffled_reader(readers: int, per_pack: float) -> None:
     packs = PackReads(prefetch=True)
     fetches(packs, random.Random(0).sample(FILES, 100))
     assert len(fetches(packs, sorted(FILES, key=lambda file: file % (len(FILES) // readers)))) <= per_pack * PACKS

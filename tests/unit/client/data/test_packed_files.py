@@ -16,7 +16,7 @@ from keelfs.admin.volume import pack_survey
 from keelfs.admin.volume.compaction import Compaction, CompactionReport, Start
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.compaction import ASKED
+from keelfs.client.data.compaction import ON_REQUEST
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.pack_reads import PACKS_PREFETCHED
 from keelfs.client.volume_url import VolumeUrl
@@ -55,10 +55,10 @@ class World:
         number, payload = await self.service.new_slice_id(), os.urandom(size * len(files))
         key = SETTINGS.objects.key(number, 0, len(payload))
         self.store.put(key, [block.encode(payload, SETTINGS.objects.block(key))])
-        for at, ino in enumerate(files):
-            new = pb.NewSlice(slice=number, size=len(payload), off=at * size, len=size, joins=at > 0)
+        for index, ino in enumerate(files):
+            new = pb.NewSlice(slice=number, size=len(payload), off=index * size, len=size, joins=index > 0)
             await self.change(commit_slices=pb.CommitSlices(ino=ino, slices=[new], append=True))
-            self.contents[ino] = self.contents.get(ino, b"") + payload[at * size : (at + 1) * size]
+            self.contents[ino] = self.contents.get(ino, b"") + payload[index * size : (index + 1) * size]
         return key
 
     async def spill(self, ino: int, size: int) -> None:
@@ -86,9 +86,9 @@ class World:
         return await compaction.run(self.meta, Start(VolumeUrl.parse("keel://host/vol"), top, b"/"), lambda report: None)
 
     async def checked_sizes(self) -> list[int]:
-        """Work off the delete queue, check the state and all files, and return the payload sizes of the objects."""
-        for one in reads.pending_deletions(self.meta.store):
-            self.store.delete(object_keys("vol", one.slice, one.size, BLOCK))
+        """Process the delete queue, check the state and all files, and return the payload sizes of the objects."""
+        for deletion in reads.pending_deletions(self.meta.store):
+            self.store.delete(object_keys("vol", deletion.slice, deletion.size, BLOCK))
         assert invariants.check(self.meta.store) == []
         assert {ino: await self.read(ino) for ino in self.contents} == self.contents
         return sorted(int(key.rpartition("_")[2]) for key in self.store.objects)
@@ -96,9 +96,9 @@ class World:
 
 @pytest.fixture
 async def world() -> AsyncIterator[World]:
-    made = World()
-    yield made
-    await made.path.close()
+    world = World()
+    yield world
+    await world.path.close()
 
 
 @pytest.mark.parametrize("size", [30_000, 340_000])
@@ -116,7 +116,7 @@ async def test_a_reader_of_many_files_gets_the_whole_pack(world: World) -> None:
 
 
 @pytest.mark.parametrize(("prefetch", "whole"), [(True, 1 + PACKS_PREFETCHED), (False, 0)])
-async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, prefetch: bool, whole: int) -> None:
+async def test_after_one_whole_pack_a_limited_number_of_packs_is_prefetched(world: World, prefetch: bool, whole: int) -> None:
     world.path = StoreDataPath(world.store, world.service, replace(SETTINGS, prefetch=prefetch))
     firsts = FILES[::3][: PACKS_PREFETCHED + 2]
     for ino in firsts:
@@ -126,17 +126,17 @@ async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, pref
     assert sum(length is None for _, _, length in world.store.gets) == whole
 
 
-async def test_a_reader_of_several_packs_in_turn_gets_each_at_its_fourth_file(world: World) -> None:
+async def test_interleaved_packs_are_each_fetched_whole_at_their_fourth_file(world: World) -> None:
     for files in (FILES[:4], FILES[4:8]):
         await world.pack(files, BLOCK // 4)
-    wholes = []
-    for at in (0, 4, 1, 5, 2, 6, 3, 7):
-        assert await world.read(INO + at) == world.contents[INO + at]
-        wholes.append(sum(length is None for _, _, length in world.store.gets))
-    assert wholes == [0] * 6 + [1, 2]
+    whole_fetches = []
+    for index in (0, 4, 1, 5, 2, 6, 3, 7):
+        assert await world.read(INO + index) == world.contents[INO + index]
+        whole_fetches.append(sum(length is None for _, _, length in world.store.gets))
+    assert whole_fetches == [0] * 6 + [1, 2]
 
 
-async def test_damage_in_a_pack_spares_the_files_in_other_segments(world: World) -> None:
+async def test_damage_in_a_pack_does_not_affect_files_in_other_segments(world: World) -> None:
     key = await world.pack(FILES[:16], SEGMENT_BYTES)
     world.store.put(key, [bytes(100) + world.store.get(key)[100:]])
     with pytest.raises(FsError):
@@ -145,17 +145,19 @@ async def test_damage_in_a_pack_spares_the_files_in_other_segments(world: World)
     await world.checked_sizes()
 
 
-async def test_a_live_pack_is_not_unpacked(world: World) -> None:
+async def test_a_mostly_live_pack_is_not_compacted(world: World) -> None:
     await world.pack([*FILES, INO, INO + 1, INO])
     await world.remove(FILES[-5:])
-    assert not any(await world.path.compactor().compact(INO, 0, ASKED))
+    assert not any(await world.path.compactor().compact(INO, 0, ON_REQUEST))
     report = await world.compact()
     assert (report.files, report.compacted, report.skipped_packs) == (35, 0, 0)
 
 
 @pytest.mark.parametrize("waiting_max", [1000, 2])
-async def test_survivors_share_a_new_pack(world: World, monkeypatch: pytest.MonkeyPatch, waiting_max: int) -> None:
-    """The walk meets the packs in turn. One of them has a single survivor."""
+async def test_the_surviving_files_of_several_packs_share_a_new_pack(
+    world: World, monkeypatch: pytest.MonkeyPatch, waiting_max: int
+) -> None:
+    """The walk alternates between the packs, one of which has a single surviving file."""
     monkeypatch.setattr(pack_survey, "WAITING_MAX", waiting_max)
     for first in range(5):
         await world.pack(FILES[first::5])
@@ -169,7 +171,7 @@ async def test_survivors_share_a_new_pack(world: World, monkeypatch: pytest.Monk
     assert not (await world.compact()).compacted
 
 
-async def test_copies_and_links_still_share_their_data(world: World) -> None:
+async def test_copies_and_links_still_share_their_data_after_a_repack(world: World) -> None:
     await world.pack(FILES[:10])
     await world.remove(FILES[2:10])
     await world.change(copy_range=pb.CopyRange(ino=INO, offset=10, ino2=FILES[-1], length=500))
@@ -180,7 +182,7 @@ async def test_copies_and_links_still_share_their_data(world: World) -> None:
     assert await world.checked_sizes() == [2 * SIZE]
 
 
-async def test_a_pack_with_files_elsewhere_is_skipped(world: World) -> None:
+async def test_a_pack_with_files_outside_the_compacted_tree_is_skipped(world: World) -> None:
     await world.pack(FILES)
     await world.remove(FILES[2:])
     report = await world.compact(INO)
@@ -204,39 +206,39 @@ async def test_spilled_data_moves_to_packs(world: World) -> None:
 
 
 @pytest.mark.parametrize("survivors", [0, 1])
-async def test_files_change_while_their_new_pack_is_stored(world: World, survivors: int) -> None:
+async def test_changes_to_files_during_a_repack_are_preserved(world: World, survivors: int) -> None:
     await world.pack(FILES)
     await world.remove(FILES[3:])
     repack = world.service.repack
 
-    async def late(*arguments: Any) -> int:
+    async def change_then_repack(*arguments: Any) -> int:
         await world.spill(INO, SIZE)
         await world.remove(FILES[1 + survivors : 3])
         return await repack(*arguments)
 
-    world.service.repack = late
+    world.service.repack = change_then_repack
     assert not (await world.compact()).failed
     assert await world.checked_sizes() == [3 * SIZE] * survivors
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("applied", [False, True])
-async def test_a_new_pack_stays_if_the_answer_is_lost(world: World, applied: bool) -> None:
+async def test_a_new_pack_is_kept_if_the_repack_reply_is_lost(world: World, applied: bool) -> None:
     await world.pack(FILES)
     await world.remove(FILES[3:])
     repack = world.service.repack
 
-    async def lost(*arguments: Any) -> int:
+    async def lose_reply(*arguments: Any) -> int:
         if applied:
             await repack(*arguments)
         raise FsError(errno.EIO, "the session is over")
 
-    world.service.repack = lost
+    world.service.repack = lose_reply
     assert (await world.compact()).failed == 1
     assert await world.checked_sizes() == ([3 * SIZE] if applied else [3 * SIZE, 40 * SIZE])
 
 
-async def test_lost_and_damaged_packs_do_not_stop_the_others(world: World) -> None:
+async def test_lost_and_damaged_packs_do_not_stop_the_compaction_of_others(world: World) -> None:
     lost, damaged, _ = [await world.pack(FILES[first::3]) for first in range(3)]
     await world.remove(FILES[6:])
     world.store.delete([lost])
@@ -246,7 +248,7 @@ async def test_lost_and_damaged_packs_do_not_stop_the_others(world: World) -> No
 
 
 @pytest.mark.full
-async def test_more_owners_than_one_operation_takes(world: World) -> None:
+async def test_a_pack_with_too_many_owners_is_repacked_in_several_operations(world: World) -> None:
     await world.pack(FILES)
     await world.remove(FILES[1:])
     names = [b"copy%d" % number for number in range(CHUNKS_MAX)]
@@ -260,5 +262,5 @@ async def test_more_owners_than_one_operation_takes(world: World) -> None:
 @pytest.mark.parametrize("owned", [False, True])
 def test_packs_of_another_volume_are_not_copied(owned: bool) -> None:
     settings = dataclasses.replace(SETTINGS, origins={1: Origin(prefix="old", owned=owned, last=9, uuid="")})
-    known = ChunkMap((SliceExtent(0, 10, 1 << ORIGIN_SHIFT | 5, 0, SIZE, False),), {})
-    assert bool(pack_survey.PackSurvey(settings).add(INO, 0, known)) == owned
+    chunk_map = ChunkMap((SliceExtent(0, 10, 1 << ORIGIN_SHIFT | 5, 0, SIZE, False),), {})
+    assert bool(pack_survey.PackSurvey(settings).add(INO, 0, chunk_map)) == owned

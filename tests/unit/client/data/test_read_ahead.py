@@ -1,4 +1,4 @@
-"""Read-ahead in simulated time, through the real Reader and memory: little is fetched in vain, and the buffer holds."""
+"""Read-ahead in simulated time, with the real Reader and memory cache: it wastes little, and stays within the buffer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _BYTES = memoryview(bytes(SETTINGS.block_bytes))
 
 @dataclass
 class Maps:
-    """Each chunk of the file is one slice."""
+    """Fake chunk maps, in which each chunk of the file is one slice."""
 
     ino: int
     size: int
@@ -36,15 +36,15 @@ class Maps:
 
 
 class Mount:
-    """It is its own last tier."""
+    """A simulated mount that also acts as its own store tier, and counts what is fetched."""
 
     def __init__(self) -> None:
         self.clock, self.turns = LoopClock(), asyncio.Semaphore(SETTINGS.requests_max)
         self.read_bytes = self.fetched_bytes = self.arriving_bytes = self.peak_bytes = self.requests = self.files = 0
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(transfers, "StoreTier", lambda *_: self)
-            none: dict[str, Any] = dict.fromkeys(("cache", "group", "urls", "workers"))
-            self.transfers = transfers.Transfers(None, SETTINGS, self.clock, print, **none)
+            unused_parts: dict[str, Any] = dict.fromkeys(("cache", "group", "urls", "workers"))
+            self.transfers = transfers.Transfers(None, SETTINGS, self.clock, print, **unused_parts)
 
     async def read(self, fetch: Fetch) -> BlockData:
         size = fetch.span.end - fetch.span.start
@@ -65,8 +65,8 @@ class Mount:
 
     async def scan(self, file: Reader, start: int, size: int, step: int, pause_s: float = 0.0, late_s: float = 0.0) -> None:
         await self.clock.sleep(late_s)
-        for at in range(start, start + size, step):
-            parts = await result_of(file.read(at, step))
+        for offset in range(start, start + size, step):
+            parts = await result_of(file.read(offset, step))
             self.read_bytes += sum(map(len, parts))
             await self.clock.sleep(pause_s)
 
@@ -74,11 +74,11 @@ class Mount:
 async def _streams(count: int, size: int, step: int, pace: str, start: str, files: str, written: int) -> Mount:
     mount, rng = Mount(), random.Random(count)
     mount.transfers.budget.take(written)
-    one = mount.open(count * size)
+    shared_file = mount.open(count * size)
     await asyncio.gather(
         *(
             mount.scan(
-                *((one, number * size) if files == "one file" else (mount.open(size), 0)),
+                *((shared_file, number * size) if files == "one file" else (mount.open(size), 0)),
                 size,
                 step,
                 pause_s=step / MIB * (0.001 if pace == "lockstep" else rng.choice((0.0005, 0.005, 0.05))),
@@ -107,7 +107,7 @@ CASES = [
 @pytest.mark.full
 @pytest.mark.rotating(24)
 @pytest.mark.parametrize(("count", "size", "step", "pace", "start", "files", "written"), CASES)
-def test_streams_fetch_what_they_read_within_the_buffer(
+def test_streams_fetch_little_more_than_they_read_and_stay_within_the_buffer(
     count: int, size: int, step: int, pace: str, start: str, files: str, written: int
 ) -> None:
     mount = simulate(_streams(count, size, step, pace, start, files, written))
@@ -118,7 +118,7 @@ def test_streams_fetch_what_they_read_within_the_buffer(
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [1, 16])
-def test_writers_that_come_and_go_cost_the_streams_little(count: int) -> None:
+def test_intermittent_writers_waste_little_read_ahead(count: int) -> None:
     async def run() -> None:
         mount = Mount()
         size, budget = 4096 * MIB // count, mount.transfers.budget
@@ -133,8 +133,8 @@ def test_writers_that_come_and_go_cost_the_streams_little(count: int) -> None:
     simulate(run())
 
 
-def test_one_stream_uses_many_requests_even_beside_open_small_files() -> None:
-    """Each of these reserved two blocks of the shared memory until it was closed."""
+def test_open_small_files_do_not_limit_a_streams_read_ahead() -> None:
+    """Regression: each open small file reserved two blocks of the shared memory until it was closed."""
 
     async def run() -> None:
         mount = Mount()

@@ -1,4 +1,4 @@
-"""Reading: nearest copy first, one fetch for many readers, reading ahead, and damage or absence never giving wrong bytes."""
+"""The read path: the order of the tiers, shared fetches and read-ahead. Damaged or missing objects never give wrong bytes."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ class World:
 
 @pytest.fixture
 async def world() -> AsyncIterator[World]:
-    made = World()
-    yield made
-    for path in made.paths:
+    world = World()
+    yield world
+    for path in world.paths:
         await path.close()
 
 
@@ -83,8 +83,8 @@ async def test_a_library_is_fetched_whole_at_its_first_read(world: World, head: 
     assert len(world.store.gets) == blocks
 
 
-async def test_a_closed_file_is_freed_without_the_collector(world: World) -> None:
-    """Closed files once took half of the memory of a mount that read a data set."""
+async def test_a_closed_file_is_freed_without_pythons_garbage_collector(world: World) -> None:
+    """Regression: closed files took half of the memory of a mount that read a data set."""
     await world.fill(b"sample" * 1000)
     gc.disable()
     try:
@@ -110,43 +110,43 @@ async def test_a_read_outlives_the_close_of_its_file(world: World) -> None:
 async def test_a_small_random_read_fetches_little(world: World) -> None:
     await world.fill()
     file = world.file()
-    at = 2 * BLOCK + 5 * SEGMENT_BYTES + 100
-    assert await _read(file, at, 50) == CONTENT[at : at + 50]
+    offset = 2 * BLOCK + 5 * SEGMENT_BYTES + 100
+    assert await _read(file, offset, 50) == CONTENT[offset : offset + 50]
     fetched = [length for _, _, length in world.store.gets]
     assert None not in fetched
     assert sum(filter(None, fetched)) <= SEGMENT_BYTES + block.trailer_bytes(BLOCK)
     world.store.gets.clear()
-    assert await _read(file, at + 60, 50) == CONTENT[at + 60 : at + 110]
+    assert await _read(file, offset + 60, 50) == CONTENT[offset + 60 : offset + 110]
     assert world.store.gets == []  # the segment is in memory
-    assert await _read(file, at + SEGMENT_BYTES, 50) == CONTENT[at + SEGMENT_BYTES : at + SEGMENT_BYTES + 50]
+    assert await _read(file, offset + SEGMENT_BYTES, 50) == CONTENT[offset + SEGMENT_BYTES : offset + SEGMENT_BYTES + 50]
     assert len(world.store.gets) == 1  # and the trailer is known
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["memory", "directory"])
 @pytest.mark.parametrize("size", [50, BLOCK])
-async def test_exchanged_objects_are_not_read(world: World, tmp_path: Path, kind: str, size: int) -> None:
-    """Two objects of equal size, each whole, each under the other's name."""
+async def test_swapped_objects_give_eio(world: World, tmp_path: Path, kind: str, size: int) -> None:
+    """Two intact objects of equal size are stored under each other's key."""
     store = LocalDir(tmp_path) if kind == "directory" else world.store
     await world.fill(store=store)
     first, second = [info.key for info in store.list("vol/chunks/")][:2]
-    one, other = store.get(first), store.get(second)
-    store.put(first, [other])
-    store.put(second, [one])
+    first_data, second_data = store.get(first), store.get(second)
+    store.put(first, [second_data])
+    store.put(second, [first_data])
     file = world.file(store=store)
-    for at in (0, BLOCK):
+    for offset in (0, BLOCK):
         with pytest.raises(FsError) as caught:
-            await _read(file, at, size)
+            await _read(file, offset, size)
         assert caught.value.errno == errno.EIO
         assert "holds block" in str(caught.value)
     assert await _read(file, 2 * BLOCK, size) == CONTENT[2 * BLOCK : 2 * BLOCK + size]
 
 
-async def test_a_read_across_blocks(world: World) -> None:
+async def test_a_read_across_block_boundaries_returns_the_right_bytes(world: World) -> None:
     await world.fill()
     file = world.file()
-    at = 3 * BLOCK - 10
-    assert await _read(file, at, 20) == CONTENT[at : at + 20]
+    offset = 3 * BLOCK - 10
+    assert await _read(file, offset, 20) == CONTENT[offset : offset + 20]
     assert await _read(file, 0, len(CONTENT) + 100) == CONTENT
 
 
@@ -154,35 +154,35 @@ async def test_sequential_reads_fetch_ahead_and_each_block_once(world: World) ->
     await world.fill()
     file = world.file()
     step = 128 << 10
-    for at in range(0, len(CONTENT), step):
-        assert await _read(file, at, step) == CONTENT[at : at + step]
+    for offset in range(0, len(CONTENT), step):
+        assert await _read(file, offset, step) == CONTENT[offset : offset + step]
     assert len(world.store.gets) == len(CONTENT) // BLOCK
     assert world.paths[-1].stats()["prefetched_blocks"] >= len(CONTENT) // BLOCK - 2
 
 
 async def test_a_long_read_fetches_whole_blocks_at_its_ends(world: World) -> None:
-    """Its neighbours will need the rest."""
+    """The neighboring reads will need the rest of these blocks."""
     await world.fill()
     assert await _read(world.file(), BLOCK - 9, 4 * BLOCK + 18) == CONTENT[BLOCK - 9 : 5 * BLOCK + 9]
     assert [length for _, _, length in world.store.gets] == [None] * 6
 
 
-async def test_a_wait_for_the_map_alone_starts_no_read_ahead(world: World) -> None:
+async def test_waiting_only_for_the_chunk_map_starts_no_read_ahead(world: World) -> None:
     await world.fill()
     path = world.mount()
-    for at in range(2):
-        await _read(path.file(world.service.attr()), at * BLOCK + 1, BLOCK // 2)  # one block, and no stream
+    for index in range(2):
+        await _read(path.file(world.service.attr()), index * BLOCK + 1, BLOCK // 2)  # one block, and no stream
     assert await _read(path.file(world.service.attr()), 0, 2 * BLOCK) == CONTENT[: 2 * BLOCK]
     assert path.stats()["prefetched_blocks"] == 0
 
 
-async def test_two_sequential_readers_at_once(world: World) -> None:
+async def test_two_interleaved_sequential_readers_fetch_each_block_once(world: World) -> None:
     await world.fill()
     file = world.file()
     step, half = 64 << 10, len(CONTENT) // 2
-    for at in range(0, half, step):
-        assert await _read(file, at, step) == CONTENT[at : at + step]
-        assert await _read(file, half + at, step) == CONTENT[half + at : half + at + step]
+    for offset in range(0, half, step):
+        assert await _read(file, offset, step) == CONTENT[offset : offset + step]
+        assert await _read(file, half + offset, step) == CONTENT[half + offset : half + offset + step]
     assert len(world.store.gets) <= len(CONTENT) // BLOCK + 2  # the second reader's first request, and its trailer
     assert world.paths[-1].stats()["fetched_bytes"] <= len(CONTENT) // BLOCK * block.object_bytes(BLOCK)
 
@@ -195,7 +195,7 @@ async def test_many_readers_share_a_fetch(world: World) -> None:
     assert len([key for key, _, length in world.store.gets if "_0_" in key]) == 1
 
 
-async def test_holes_and_the_end(world: World) -> None:
+async def test_holes_read_as_zeros_and_reads_stop_at_the_end_of_the_file(world: World) -> None:
     file = world.file()
     file.write(100, memoryview(b"x" * 5000), False)
     file.write(3 << 20, memoryview(b"y"), False)
@@ -208,7 +208,7 @@ async def test_holes_and_the_end(world: World) -> None:
     assert await _read(fresh, 1 << 40, 100) == b""
 
 
-async def test_no_request_for_what_open_brought(world: World) -> None:
+async def test_inline_data_returned_by_open_is_read_without_a_request(world: World) -> None:
     file = world.file()
     file.write(0, memoryview(b"small"), False)
     await file.flush()
@@ -220,7 +220,7 @@ async def test_no_request_for_what_open_brought(world: World) -> None:
     assert not world.service.meta.sent
 
 
-async def test_an_old_answer_to_open_primes_nothing(world: World) -> None:
+async def test_a_stale_open_reply_does_not_prime_the_chunk_map(world: World) -> None:
     file = world.file()
     file.write(0, memoryview(b"old"), False)
     old = await file.flush()
@@ -228,36 +228,36 @@ async def test_an_old_answer_to_open_primes_nothing(world: World) -> None:
     _, maps = await world.service.read(INO, 0, 1)
     file.write(0, memoryview(b"new"), False)
     await file.flush()
-    file.refresh(old)  # overtaken on the way
+    file.refresh(old)  # a late reply, from before the second commit
     file.prime(maps[0])
     assert await _read(file, 0, 3) == b"new"
 
 
 async def test_a_map_asked_for_before_a_commit_is_not_used_after_it(world: World) -> None:
-    """The server answers with the map from before; own data must not vanish from the file in between."""
+    """The reply has the map from before the commit, which must not hide the mount's own new data."""
     await world.fill(b"a" * 5000)
     file = world.file()
-    asked, answer = asyncio.Event(), asyncio.Event()
-    inner = world.service.read
+    requested, may_answer = asyncio.Event(), asyncio.Event()
+    real_read = world.service.read
 
     async def slow(*args: int) -> Any:
-        result = await inner(*args)
-        asked.set()
-        await answer.wait()
+        result = await real_read(*args)
+        requested.set()
+        await may_answer.wait()
         return result
 
     world.service.read = slow  # type: ignore[method-assign]
     reading = asyncio.ensure_future(_read(file, 0, 100))
-    await asked.wait()
-    world.service.read = inner  # type: ignore[method-assign]
+    await requested.wait()
+    world.service.read = real_read  # type: ignore[method-assign]
     file.write(0, memoryview(b"b" * 50), False)
     await file.flush()
-    answer.set()
+    may_answer.set()
     assert await reading == b"b" * 50 + b"a" * 50
     assert await _read(file, 0, 100) == b"b" * 50 + b"a" * 50
 
 
-async def test_a_missing_object_means_that_the_map_is_old(world: World) -> None:
+async def test_a_missing_object_makes_the_reader_refresh_its_chunk_map(world: World) -> None:
     await world.fill()
     file = world.file()
     assert await _read(file, 5 * BLOCK, 10) == CONTENT[5 * BLOCK : 5 * BLOCK + 10]
@@ -286,25 +286,27 @@ async def test_damage_in_the_store_is_an_error_never_wrong_bytes(world: World, s
     file = world.file()
     with pytest.raises(FsError, match="EIO"):
         await _read(file, BLOCK, size)
-    # What is whole can still be read.
-    at = BLOCK + 2 * SEGMENT_BYTES
-    assert await _read(file, at, 10) == CONTENT[at : at + 10]
+    # The intact segments can still be read.
+    offset = BLOCK + 2 * SEGMENT_BYTES
+    assert await _read(file, offset, 10) == CONTENT[offset : offset + 10]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("size", [10, BLOCK])
-@pytest.mark.parametrize("damage", [lambda it: b"?" + it[1:], lambda it: it[:-1], lambda it: b"", lambda it: it * 2])
-async def test_damage_on_the_way_is_read_again(world: World, size: int, damage: Callable[[bytes], bytes]) -> None:
+@pytest.mark.parametrize(
+    "damage", [lambda data: b"?" + data[1:], lambda data: data[:-1], lambda data: b"", lambda data: data * 2]
+)
+async def test_data_damaged_in_transit_is_fetched_again(world: World, size: int, damage: Callable[[bytes], bytes]) -> None:
     await world.fill()
-    inner, left = world.store.get, [damage] * (READS_MAX - 1)
+    real_get, pending_damage = world.store.get, [damage] * (READS_MAX - 1)
 
     def garbled(key: str, offset: int = 0, length: int | None = None) -> bytes:
-        data = inner(key, offset, length)
-        return left.pop()(data) if left and offset < BLOCK else data
+        data = real_get(key, offset, length)
+        return pending_damage.pop()(data) if pending_damage and offset < BLOCK else data
 
     world.store.get = garbled  # type: ignore[method-assign]
     assert await _read(world.file(), BLOCK, size) == CONTENT[BLOCK : BLOCK + size]
-    assert not left
+    assert not pending_damage
 
 
 async def test_a_cancelled_reader_leaves_the_shared_fetch_to_the_others(world: World) -> None:
@@ -318,7 +320,7 @@ async def test_a_cancelled_reader_leaves_the_shared_fetch_to_the_others(world: W
     assert len(world.store.gets) == 1
 
 
-async def test_a_store_that_hiccups_is_asked_again(world: World) -> None:
+async def test_a_read_retries_transient_store_errors(world: World) -> None:
     await world.fill()
     file = world.file()
     world.store.fail_gets = [ObjectStoreError("slow down", transient=True)] * 3
@@ -326,7 +328,7 @@ async def test_a_store_that_hiccups_is_asked_again(world: World) -> None:
     assert sum(world.clock.slept) > 0
 
 
-async def test_a_store_that_is_away_is_an_error_after_a_while(world: World) -> None:
+async def test_a_read_gives_eio_when_a_store_outage_exceeds_the_timeout(world: World) -> None:
     await world.fill()
     file = world.file()
     world.store.fail_gets = [ObjectStoreError("refused", transient=True)] * 1000
@@ -340,20 +342,20 @@ async def test_memory_for_read_blocks_is_bounded(world: World) -> None:
     await world.fill()
     file = world.file()
     for _ in range(2):
-        for at in range(0, len(CONTENT), BLOCK):
-            assert await _read(file, at, BLOCK) == CONTENT[at : at + BLOCK]
+        for offset in range(0, len(CONTENT), BLOCK):
+            assert await _read(file, offset, BLOCK) == CONTENT[offset : offset + BLOCK]
             assert world.paths[-1].stats()["memory_bytes"] <= 4 * BLOCK
 
 
-async def test_seek(world: World) -> None:
+async def test_seek_finds_data_and_holes_before_and_after_a_flush(world: World) -> None:
     file = world.file()
     file.write(10_000, memoryview(b"x" * 5000), False)
     file.write(100_000_000, memoryview(b"y" * 10), False)
     for _ in range(2):
 
         async def seek(offset: int, whence: int) -> int:
-            found = file.seek(offset, whence)
-            return found if isinstance(found, int) else await found
+            position = file.seek(offset, whence)
+            return position if isinstance(position, int) else await position
 
         assert await seek(0, os.SEEK_HOLE) == 0
         assert await seek(0, os.SEEK_DATA) == 10_000
@@ -374,7 +376,7 @@ async def test_seek(world: World) -> None:
         await file.flush()
 
 
-async def test_uploads_and_downloads_keep_their_limits(world: World) -> None:
+async def test_uploads_and_downloads_respect_their_bandwidth_limits(world: World) -> None:
     limits = StoreLimits(upload_bytes_per_s=BLOCK, download_bytes_per_s=BLOCK // 10)
     world.settings = DataSettings("vol", block_bytes=BLOCK, buffer_bytes=60 * BLOCK, store=limits)
     began_s = world.clock.time()

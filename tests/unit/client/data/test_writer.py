@@ -1,4 +1,4 @@
-"""Writing under trouble: stores that are away or refuse, buffers that fill, flushes that overlap, data given up."""
+"""The write path under failures: store outages and refusals, full buffers, overlapping flushes, and discarded data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.client.data.writing_mount import BLOCK, World
 from tests.unit.client.local_slices import INO
 
 
-async def test_small_data_travels_in_the_commit() -> None:
+async def test_small_writes_are_sent_inline_in_the_commit() -> None:
     world = World()
     file = world.open()
     file.write(10, memoryview(b"x" * 500), True)
@@ -35,7 +35,7 @@ async def test_small_data_travels_in_the_commit() -> None:
     assert world.service.meta.inode(INO).mtime_ns == 5
 
 
-async def test_nothing_dirty_nothing_done() -> None:
+async def test_flushing_a_clean_file_commits_nothing() -> None:
     world = World()
     file = world.open()
     assert await world.do(file.flush()) is None
@@ -43,7 +43,7 @@ async def test_nothing_dirty_nothing_done() -> None:
     assert file.close() is None
 
 
-async def test_privileges_are_dropped_once() -> None:
+async def test_kill_priv_applies_only_to_the_commit_of_its_write() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"a"), True)
@@ -77,7 +77,7 @@ async def test_nothing_is_committed_before_its_objects_are_durable() -> None:
     assert len(world.service.commits) == 1
 
 
-async def test_writes_during_a_flush_belong_to_the_next() -> None:
+async def test_writes_during_a_flush_belong_to_the_next_flush() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"a" * BLOCK), False)
@@ -92,7 +92,7 @@ async def test_writes_during_a_flush_belong_to_the_next() -> None:
     assert [slice_.pos for _, slices, _ in world.service.commits for slice_ in slices] == [0, 0]
 
 
-async def test_a_store_that_is_away_makes_writers_wait_and_then_succeed() -> None:
+async def test_a_flush_retries_until_a_store_outage_ends() -> None:
     world = World()
     file = world.open()
     world.store.fail_puts = [ObjectStoreError("refused", transient=True)] * 12
@@ -104,7 +104,7 @@ async def test_a_store_that_is_away_makes_writers_wait_and_then_succeed() -> Non
     assert not file.dirty
 
 
-async def test_a_store_that_stays_away_is_an_error_in_the_end() -> None:
+async def test_a_flush_gives_eio_when_a_store_outage_exceeds_the_timeout() -> None:
     world = World(store=StoreLimits(timeout_s=60.0))
     file = world.open()
     world.store.fail_puts = [ObjectStoreError("refused", transient=True)] * 1000
@@ -124,7 +124,7 @@ async def test_a_store_that_stays_away_is_an_error_in_the_end() -> None:
         (ObjectStoreError("broken", transient=False), errno.EIO),
     ],
 )
-async def test_a_refusal_is_told_by_flush_and_heals(error: ObjectStoreError, number: int) -> None:
+async def test_a_refused_upload_fails_the_flush_and_the_next_flush_recovers(error: ObjectStoreError, number: int) -> None:
     world = World()
     file = world.open()
     world.store.fail_puts = [error]
@@ -177,8 +177,8 @@ async def test_the_buffer_is_bounded_and_writers_wait() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_a_write_that_has_taken_effect_does_not_fail_while_it_waits_for_the_buffer() -> None:
-    """Its caller would believe that the old bytes are still there, and would repeat an append."""
+async def test_an_accepted_write_does_not_fail_while_it_waits_for_the_buffer() -> None:
+    """Otherwise its caller would believe that the old bytes are still there, and would repeat an append."""
     world = World(buffer_bytes=12 * BLOCK)  # 8 blocks of dirty data
     file = world.open()
     world.store.fail_puts = [ObjectStoreFull("full")]
@@ -195,7 +195,7 @@ async def test_a_write_that_has_taken_effect_does_not_fail_while_it_waits_for_th
 
 
 async def test_a_full_buffer_of_small_files_is_flushed() -> None:
-    """Nothing here fills a block by itself, so without a push nothing would ever leave."""
+    """No file fills a block, so nothing would be uploaded unless the full buffer forced a flush."""
     world = World(buffer_bytes=12 * BLOCK)
     files = [world.open(INO + number) for number in range(39)]
     for file in files:
@@ -225,7 +225,7 @@ async def test_a_failing_file_does_not_stop_the_others() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_data_is_not_kept_back_for_long() -> None:
+async def test_dirty_data_is_committed_within_a_few_seconds() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"x"), False)
@@ -242,17 +242,17 @@ async def test_data_is_not_kept_back_for_long() -> None:
     assert len(world.service.commits) == 2
 
 
-async def test_committed_attributes_are_told() -> None:
+async def test_on_commit_receives_the_committed_attributes() -> None:
     world = World()
-    told: list[tuple[Attr, bool]] = []
-    world.path.on_commit = lambda attr, moved: told.append((attr, moved))
+    commits: list[tuple[Attr, bool]] = []
+    world.path.on_commit = lambda attr, moved: commits.append((attr, moved))
     file = world.open()
     file.write(0, memoryview(b"x"), False)
     attr = await world.do(file.flush())
-    assert told == [(attr, False)]
+    assert commits == [(attr, False)]
 
 
-async def test_what_is_given_up_leaves_no_objects() -> None:
+async def test_data_discarded_at_close_leaves_no_objects() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
@@ -265,8 +265,8 @@ async def test_what_is_given_up_leaves_no_objects() -> None:
 
 
 @pytest.mark.parametrize("lost", ["before", "after"])
-async def test_objects_stay_when_the_commit_had_no_clear_answer(lost: str) -> None:
-    """The file may have them. They were deleted with the data that was given up, and what the commit had stored was lost."""
+async def test_objects_are_kept_when_the_outcome_of_a_commit_is_unknown(lost: str) -> None:
+    """Regression: the objects were deleted with the discarded dirty data, so a commit that had taken effect lost its data."""
     world = World()
     file = world.open()
     file.write(0, memoryview(b"x" * 3 * BLOCK), False)
@@ -276,10 +276,10 @@ async def test_objects_stay_when_the_commit_had_no_clear_answer(lost: str) -> No
     await world.do(file.close())
     assert len(world.store.objects) == 3
     assert await read(world.open(), 0, BLOCK, world.threads) == (b"x" * BLOCK if lost == "after" else b"")
-    assert len(world.service.open_numbers) == 1  # not settled: that is for the session's end
+    assert len(world.service.open_numbers) == 1  # it stays unsettled until the session ends
 
 
-async def test_a_refused_commit_that_is_given_up_leaves_no_objects() -> None:
+async def test_closing_after_a_refused_commit_leaves_no_objects() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"x" * 3 * BLOCK), False)
@@ -290,7 +290,7 @@ async def test_a_refused_commit_that_is_given_up_leaves_no_objects() -> None:
     assert (world.store.objects, world.service.open_numbers) == ({}, set())
 
 
-async def test_what_is_cut_off_leaves_no_objects() -> None:
+async def test_truncated_dirty_data_leaves_no_objects() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
@@ -302,8 +302,8 @@ async def test_what_is_cut_off_leaves_no_objects() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
-    """Else what a dead session wrote would land under the next one, over what others have written since."""
+async def test_stop_commits_also_stops_a_running_flush() -> None:
+    """Otherwise a dead session's writes would be committed in the next session, over data that others have written since."""
     world = World()
     file = world.open()
     file.write(0, memoryview(b"u" * BLOCK), False)
@@ -311,14 +311,14 @@ async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
     flush = asyncio.ensure_future(file.flush())
     await world.settle()  # its upload waits for a thread
     file.stop_commits()
-    for one in (flush, file.flush()):
+    for attempt in (flush, file.flush()):
         with pytest.raises(FsError, match="EIO"):
-            await world.do(one)
+            await world.do(attempt)
     assert not world.service.commits
     assert await read(file, 0, 10, world.threads) == b"u" * 10
     await world.do(file.close())
     assert world.store.objects == {}
-    # The file's next life is not concerned.
+    # A later open of the file is not affected.
     fresh = world.open()
     fresh.write(0, memoryview(b"new"), False)
     await world.do(fresh.flush())
@@ -329,21 +329,21 @@ async def test_an_interrupted_flush_commits_once() -> None:
     world = World()
     file = world.open()
     gate = asyncio.Event()
-    inner = world.service.commit
+    real_commit = world.service.commit
 
-    async def slow(*args: Any, **named: Any) -> Attr:
+    async def slow(*args: Any, **kwargs: Any) -> Attr:
         await gate.wait()
-        return await inner(*args, **named)
+        return await real_commit(*args, **kwargs)
 
     world.service.commit = slow  # type: ignore[method-assign]
     file.write(0, memoryview(b"x"), False)
     flush = asyncio.ensure_future(file.flush())
     await world.settle()
     flush.cancel()
-    again = asyncio.ensure_future(file.flush())
+    second_flush = asyncio.ensure_future(file.flush())
     await world.settle()
     gate.set()
-    await world.do(again)
+    await world.do(second_flush)
     assert flush.cancelled()
     assert len(world.service.commits) == 1
     assert not file.dirty
@@ -370,7 +370,7 @@ async def test_only_the_start_of_a_file_is_inline(offset: int, inline: bool) -> 
     assert world.store.puts == (not inline)
 
 
-async def test_one_file_for_an_inode() -> None:
+async def test_opens_of_an_inode_share_one_file_object_until_it_is_closed() -> None:
     world = World()
     file = world.open()
     assert world.open() is file
@@ -378,7 +378,7 @@ async def test_one_file_for_an_inode() -> None:
     assert world.open() is not file
 
 
-async def test_the_largest_file() -> None:
+async def test_a_write_beyond_the_maximum_file_size_gives_efbig() -> None:
     world = World()
     file = world.open()
     with pytest.raises(FsError, match="EFBIG"):
@@ -387,7 +387,7 @@ async def test_the_largest_file() -> None:
 
 @pytest.fixture
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Small writes move their block to a buffer with room for the trailer. New buffers are full of old data."""
+    """Make even small writes move their block to a large buffer, and fill new buffers with stale bytes."""
     monkeypatch.setattr(buffers, "LARGE_BYTES", 1000)
     monkeypatch.setattr(buffers, "allocate", lambda size: memoryview(bytearray(b"?" * size)))
 
@@ -415,7 +415,7 @@ async def test_a_block_moves_to_a_large_buffer_whose_old_data_never_shows() -> N
 @pytest.mark.usefixtures("large")
 @pytest.mark.parametrize("size", [0, 100, 20_000, BLOCK, BLOCK + 100])
 @pytest.mark.parametrize("end", ["flush", "close"])
-async def test_a_large_buffer_leaves_the_budget_however_it_ends(size: int, end: str) -> None:
+async def test_a_large_buffer_is_returned_to_the_budget_after_flush_or_close(size: int, end: str) -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"x" * (BLOCK + 2000)), False)
@@ -426,8 +426,8 @@ async def test_a_large_buffer_leaves_the_budget_however_it_ends(size: int, end: 
     assert (world.path.transfers.budget.used, world.path.transfers.budget.uploading) == (0, 0)
 
 
-async def test_only_a_few_blocks_exist_twice_while_the_store_is_slow() -> None:
-    """All dirty blocks were encrypted or copied at once, which doubled the buffer."""
+async def test_only_a_few_blocks_are_encoded_at_a_time_while_the_store_is_slow() -> None:
+    """Regression: all dirty blocks were encrypted or copied at once, which doubled the buffer's memory."""
     world = World(buffer_bytes=64 * BLOCK)
     file = world.open()
     file.write(0, memoryview(bytes(40 * BLOCK)), False)
@@ -438,7 +438,7 @@ async def test_only_a_few_blocks_exist_twice_while_the_store_is_slow() -> None:
 
 
 async def test_each_attempt_uploads_the_same_bytes() -> None:
-    """An earlier one may arrive last, and the digest must still be that of the object."""
+    """An earlier attempt may reach the store last, and the digest must still match the object."""
     world = World(codec=Codec(None, lambda _: bytes(32)))
     sent, put = [], world.store.put
     world.store.put = lambda key, parts: (sent.append(b"".join(parts)), put(key, parts))

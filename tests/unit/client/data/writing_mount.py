@@ -19,12 +19,12 @@ class World(ManualMount):
         self.service.now_ns = lambda: 5
 
     async def settle(self) -> None:
-        """Let everything go on that can, but run no job."""
+        """Let all ready tasks run, but run no thread job."""
         for _ in range(20):
             await asyncio.sleep(0)
 
     async def upload(self, count: int) -> None:
-        """Run jobs until the store has so many objects."""
+        """Run jobs until the store has `count` objects."""
         await self.settle()
         while len(self.store.objects) < count:
             self.threads.step()

@@ -1,4 +1,4 @@
-"""A mount opens an unchanged file without a request, and the file behaves as if the server knew (invariant L6)."""
+"""A mount opens an unchanged file without a request, and the file behaves as if the server knew of the open (invariant L6)."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from tests.kit.client.local_mount import USER, Kernel
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
 
-OLD, NEW = b"old" * 4000, b"new" * 4000  # too large for the metadata
+OLD, NEW = b"old" * 4000, b"new" * 4000  # too large to be inline
 
 
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    """`one` has read the file `f`, and reports an open only when a test makes it."""
+    """Mount `one` has read the file `f`, and reports its cached opens only when a test forces it to."""
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
-    async with scene(tmp_path) as made:
-        await made.two.write("f", OLD)
-        assert await made.one.read("f") == OLD
-        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
-        made.one.fs.cache.late_holds._after_s = 3600
-        yield made
+    async with scene(tmp_path) as both:
+        await both.two.write("f", OLD)
+        assert await both.one.read("f") == OLD
+        await until(lambda: not len(both.harness.server.leader_state.tables.open_files))
+        both.one.fs.cache.late_holds._after_s = 3600
+        yield both
 
 
 async def cached_open(both: Scene, flags: int = os.O_RDONLY) -> tuple[int, int]:
@@ -48,7 +48,7 @@ async def cached_open(both: Scene, flags: int = os.O_RDONLY) -> tuple[int, int]:
     return ino, opened.fh
 
 
-async def test_the_lease_may_rest_only_under_a_kernel_and_while_nothing_is_open(both: Scene) -> None:
+async def test_a_mount_needs_no_lease_only_with_a_kernel_and_nothing_open(both: Scene) -> None:
     fs, needs_lease = both.one.fs, both.one.meta.events.needs_lease
     assert any(needs_lease.ask())
     fs.attach_kernel(mock.Mock(**{"settled.return_value": None}))
@@ -61,13 +61,13 @@ async def test_the_lease_may_rest_only_under_a_kernel_and_while_nothing_is_open(
 
 
 async def assert_survives(both: Scene, ino: int, fh: int) -> None:
-    """The file is not reaped with a file that is removed later, but when it is closed."""
-    store, late = both.harness.server.store, both.one.fs.cache.late_holds
+    """Check that the open, unlinked file stays readable while a later orphan is reaped, and is reaped once it is closed."""
+    store, late_holds = both.harness.server.store, both.one.fs.cache.late_holds
     await both.two.write("later")
     later = await both.two.ino("later")
     await both.two.unlink("later")
     await until(lambda: footprint.find(store, later) is None)
-    await (late.reported() if late.files else asyncio.sleep(0))
+    await (late_holds.reported() if late_holds.files else asyncio.sleep(0))
     assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
     await close(both.one.fs, ino, fh)
     await until(lambda: footprint.find(store, ino) is None)
@@ -80,7 +80,7 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
 
 @pytest.mark.full
 async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -> None:
-    """So the number of files is not limited by the cache of maps."""
+    """An open needs no cached chunk map, so the size of that cache does not limit the number of cached opens."""
     both.one.fs.cache.kernel = Kernel()
     both.one.fs.cache.opens.clear()
     ino, fh = await cached_open(both)
@@ -89,7 +89,7 @@ async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -
 
 
 @pytest.mark.full
-async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> None:
+async def test_a_cached_open_after_a_returned_lease_survives_an_unlink(both: Scene) -> None:
     both.one.fs.cache.kernel = Kernel()
     await both.one.mkdir("d")
     await both.one.write("d/f", OLD)
@@ -103,16 +103,16 @@ async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> No
     await assert_survives(both, ino, opened.fh)
 
 
-async def test_only_an_open_that_lasts_is_reported(both: Scene) -> None:
-    late = both.one.fs.cache.late_holds
+async def test_only_long_lived_cached_opens_are_reported(both: Scene) -> None:
+    late_holds = both.one.fs.cache.late_holds
     await both.two.write("g", NEW)
     await both.one.read("g")
     first, _ = await cached_open(both)
     second = await both.one.ino("g")
     await answer(both.one.fs.io.open(second, os.O_RDONLY, USER))
     for reported in ([first], [first, second]):
-        late._tick()
-        assert [file.ino for file, task in late.files.items() if task is not None] == reported
+        late_holds._tick()
+        assert [file.ino for file, task in late_holds.files.items() if task is not None] == reported
 
 
 async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
@@ -126,7 +126,7 @@ async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("writer", ["one", "two"])
 @pytest.mark.parametrize("is_open", [False, True])
-async def test_a_change_of_contents_ends_the_cached_map(both: Scene, writer: str, is_open: bool) -> None:
+async def test_a_write_invalidates_the_cached_chunk_map(both: Scene, writer: str, is_open: bool) -> None:
     ino, fh = await cached_open(both)
     if not is_open:
         await close(both.one.fs, ino, fh)
@@ -139,7 +139,7 @@ async def test_a_change_of_contents_ends_the_cached_map(both: Scene, writer: str
 
 @pytest.mark.full
 @pytest.mark.parametrize(("remover", "how"), [("one", "unlink"), ("one", "rename"), ("two", "rename")])
-async def test_the_file_outlives_its_name(both: Scene, remover: str, how: str) -> None:
+async def test_a_cached_open_survives_unlink_and_rename(both: Scene, remover: str, how: str) -> None:
     await both.two.write("g", NEW)
     ino, fh = await cached_open(both)
     mount = getattr(both, remover)
@@ -147,14 +147,14 @@ async def test_the_file_outlives_its_name(both: Scene, remover: str, how: str) -
     await assert_survives(both, ino, fh)
 
 
-async def test_a_file_that_is_only_cached_is_kept_no_longer_than_its_removal_takes(both: Scene) -> None:
+async def test_a_cached_but_unopened_file_is_not_held_after_its_removal(both: Scene) -> None:
     ino = await both.one.ino("f")
     await both.two.unlink("f")
     await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
     assert not both.harness.server.leader_state.tables.open_files.held(ino)
 
 
-async def test_a_new_stream_lists_the_file(both: Scene) -> None:
+async def test_a_reconnect_reports_cached_opens(both: Scene) -> None:
     ino, fh = await cached_open(both)
     both.harness.server.leader_state.tables.streams.end_all(MOVED)
     await until(lambda: both.harness.server.leader_state.tables.open_files.held(ino))
@@ -162,8 +162,8 @@ async def test_a_new_stream_lists_the_file(both: Scene) -> None:
     await assert_survives(both, ino, fh)
 
 
-async def test_no_other_mount_gets_a_lease_on_the_file(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Invariant L1: its changes would not be announced."""
+async def test_a_cached_open_keeps_other_mounts_from_leasing_the_file(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Invariant L1: a leaseholder's changes to the file would cause no invalidation."""
     ino, fh = await cached_open(both)
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
     await both.two.write("g")
@@ -173,8 +173,8 @@ async def test_no_other_mount_gets_a_lease_on_the_file(both: Scene, monkeypatch:
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["unlink", "rename"])
-async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
-    """The leader tells the author nothing, so it would reap the file under a cached open."""
+async def test_opens_go_to_the_server_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
+    """The leader sends no invalidation to the mount that makes a change, so it would reap the file despite a cached open."""
     await both.two.write("g", NEW)
     ino, fs, change = await both.one.ino("f"), both.one.fs, both.one.meta.change
     applied, may_answer = asyncio.Event(), asyncio.Event()
@@ -201,7 +201,7 @@ async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, h
         assert await both.one.read("h") == NEW
 
 
-async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
+async def test_a_cached_open_survives_a_server_side_tree_removal(both: Scene) -> None:
     ino, fh = await cached_open(both)
     async with both.harness.admin_stub() as stub:
         await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/f", skip_trash=True))
@@ -213,8 +213,8 @@ async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
     await close(both.one.fs, ino, fh)
 
 
-def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
-    """A file was renamed and then removed. Only the first change had to wait for a report."""
+def test_presumed_opens_can_end_in_any_order_and_are_reset_by_an_attach() -> None:
+    """The order matters when a file is renamed and then removed, and only the rename has to wait for a report."""
     freed: list[int] = []
     files = OpenFiles()
     files.on_free = freed.append
@@ -257,7 +257,7 @@ async def test_a_cached_open_with_o_rdwr_can_write_and_keeps_the_file(both: Scen
 
 
 @pytest.mark.parametrize("flag", [IMMUTABLE_FL, APPEND_FL])
-async def test_a_cached_file_that_is_protected_refuses_o_rdwr(both: Scene, flag: int) -> None:
+async def test_a_cached_immutable_or_append_only_file_refuses_o_rdwr(both: Scene, flag: int) -> None:
     ino = await both.one.ino("f")
     await both.two.meta.change(pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flag)))
     assert await both.one.read("f") == OLD

@@ -1,4 +1,4 @@
-"""The table in docs/reference/filesystem.md, "Durability": which calls return when the servers have everything."""
+"""The table "Durability" in docs/reference/filesystem.md: which calls return only when the servers have all changes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def mounted(home: Path, router: type[Router] | None, *, sync: bool = False
 
 
 def size_at_server(state: ReadTxn, directory: int) -> int | None:
-    """Of the file `f`; None: the server does not know it."""
+    """Return the size of the file `f` in the server's state, or None if it does not exist there."""
     try:
         return reads.resolve(state, directory, b"f").size
     except FsError:
@@ -59,7 +59,7 @@ def size_at_server(state: ReadTxn, directory: int) -> int | None:
 
 
 async def make(fs: FileSystem, flags: int = 0) -> tuple[int, int, int]:
-    """A new directory and a file in it: their inodes, and the file's handle."""
+    """Create a directory with a file in it. Return both inode numbers and the file's handle."""
     directory = (await fs.names.mkdir(fs.root, b"d", 0o755, 0, USER)).ino
     attr, opened = await fs.io.create(directory, b"f", 0o644, 0, os.O_RDWR | os.O_CREAT | flags, USER)
     return directory, attr.ino, opened.fh
@@ -100,7 +100,7 @@ CALLS: Final[dict[str, tuple[Call, int]]] = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", CALLS)
-async def test_in_a_leased_directory_the_servers_have_everything_after(name: str, home: Path) -> None:
+async def test_sync_and_lock_calls_make_leased_changes_durable(name: str, home: Path) -> None:
     call, size = CALLS[name]
     async with mounted(home, Router) as (fs, state):
         directory, ino, fh = await make(fs)
@@ -109,7 +109,7 @@ async def test_in_a_leased_directory_the_servers_have_everything_after(name: str
         assert size_at_server(state, directory) == size
 
 
-async def test_a_write_with_o_sync_is_there(home: Path) -> None:
+async def test_a_write_with_o_sync_is_durable_when_it_returns(home: Path) -> None:
     async with mounted(home, Router) as (fs, state):
         directory, ino, fh = await make(fs, os.O_SYNC)
         assert size_at_server(state, directory) is None
@@ -118,8 +118,8 @@ async def test_a_write_with_o_sync_is_there(home: Path) -> None:
 
 
 @pytest.mark.parametrize("sync", [False, True])
-async def test_without_leases_each_change_is_there(home: Path, sync: bool) -> None:
-    """`-o dirsync` and `-o sync`."""
+async def test_without_leases_changes_reach_the_server_synchronously(home: Path, sync: bool) -> None:
+    """This covers the mount options `dirsync` and `sync`."""
     async with mounted(home, None, sync=sync) as (fs, state):
         directory, ino, fh = await make(fs)
         assert size_at_server(state, directory) == 0

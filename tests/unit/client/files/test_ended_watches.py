@@ -34,17 +34,17 @@ FILES = [f"f{number}" for number in range(12)]
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     """Mount `one` has a kernel, and has listed the files that `two` has written. Neither takes a lease on their directory."""
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
-    async with scene(tmp_path) as made:
+    async with scene(tmp_path) as mounts:
         for name in FILES:
-            await made.two.write(name, b"old")
-        made.one.fs.attach_kernel(Kernel())
-        made.one.fs.cache.late_holds._after_s = 3600
-        await walk(made.one.fs, made.one.fs.root)
-        yield made
+            await mounts.two.write(name, b"old")
+        mounts.one.fs.attach_kernel(Kernel())
+        mounts.one.fs.cache.late_holds._after_s = 3600
+        await walk(mounts.one.fs, mounts.one.fs.root)
+        yield mounts
 
 
 def use_up_credit(both: Scene) -> None:
-    """Let the next change in the root end its watches."""
+    """Make the next change in the root directory end the watches on it."""
     both.harness.server.leader_state.tables.interest._table.of(both.one.fs.root).credit = 0
 
 
@@ -53,28 +53,30 @@ async def open_file(mount: Mount, name: str):
     return ino, await answer(mount.fs.io.open(ino, os.O_RDONLY, USER))
 
 
-async def epoch(mount: Mount) -> list[bool]:
-    """Open each file. Returns whether the kernel may keep its pages."""
-    kept = []
+async def open_all_files(mount: Mount) -> list[bool]:
+    """Open and close every file. Return, for each, whether the kernel may keep its pages."""
+    keep_cache_flags = []
     for name in FILES:
         ino, opened = await open_file(mount, name)
-        kept.append(opened.keep_cache)
+        keep_cache_flags.append(opened.keep_cache)
         await close(mount.fs, ino, opened.fh)
-    return kept
+    return keep_cache_flags
 
 
 async def test_a_new_file_costs_a_reader_of_its_directory_no_request(both: Scene) -> None:
-    await epoch(both.one)
+    await open_all_files(both.one)
     await both.two.write("new.tmp", b"new")
     await both.two.rename("new.tmp", "new")
     last_id = both.one.meta.session.last_id
-    assert all(await epoch(both.one))
+    assert all(await open_all_files(both.one))
     assert await both.one.find("missing") is None
     assert both.one.meta.session.last_id == last_id
 
 
 async def test_the_kernel_learns_of_contention_without_a_watch_on_the_changed_name(both: Scene) -> None:
-    """Otherwise names there keep their lifetimes, and each drop of one may close the directory's gate."""
+    """Otherwise the kernel keeps caching that directory's names, and invalidating any of them may close the
+    directory's gate.
+    """
     await both.one.mkdir("own")
     both.one.meta.router.held.return_all()
     await both.two.mkdir("shared")
@@ -85,12 +87,12 @@ async def test_the_kernel_learns_of_contention_without_a_watch_on_the_changed_na
 
 
 async def test_closed_files_keep_their_pages_unless_they_have_changed(both: Scene) -> None:
-    await epoch(both.one)
+    await open_all_files(both.one)
     use_up_credit(both)
     await both.two.write("new")
     await both.two.write("f0", b"longer")
     assert both.one.fs.cache.kernel.directories == [both.one.fs.root]
-    assert await epoch(both.one) == [name != "f0" for name in FILES]
+    assert await open_all_files(both.one) == [name != "f0" for name in FILES]
     assert await both.one.read("f0") == b"longer"
 
 
@@ -105,72 +107,72 @@ async def test_open_files_keep_their_pages_until_they_change(both: Scene) -> Non
 
 
 def end_watch(mount: Mount, ino: int) -> asyncio.Future[object]:
-    """Deliver the end of a watch. Returns what its acknowledgement waits for."""
+    """Deliver a WatchEnded notification. Return a future that completes when the mount may acknowledge it."""
     ended = pb.Notification(watch_ended=pb.WatchEnded(ino=ino, entries=ino == mount.fs.root))
     mount.meta.events.notification.emit(ended)
     return asyncio.gather(*filter(None, mount.meta.events.in_effect.ask([ended])))
 
 
-async def change(mount: Mount, what: str) -> None:
-    if what == "size":
+async def change(mount: Mount, attribute: str) -> None:
+    if attribute == "size":
         await mount.write("f0", b"more", os.O_APPEND)
     else:
         await answer(mount.fs.attributes.setattr(await mount.ino("f0"), AttrChanges(FATTR_MODE, 0o600, *[0] * 6), None, USER))
 
 
 def invalidations(mount: Mount, ino: int) -> list[bool]:
-    """Take the kernel's invalidations of an inode since the last call. Each says whether it drops the pages."""
+    """Consume the kernel's recorded invalidations. Return, for each invalidation of `ino`, whether it drops the pages."""
     kernel = mount.fs.cache.kernel
     sent, kernel.inodes = kernel.inodes, []
     return [data for invalidated, data in sent if invalidated == ino]
 
 
-@pytest.mark.parametrize("what", ["size", "mode"])
+@pytest.mark.parametrize("attribute", ["size", "mode"])
 @pytest.mark.parametrize("watched", ["file", "directory"])
 @pytest.mark.parametrize("getattr_is", ["unread", "waiting", "answered"])
-async def test_the_end_of_a_watch_repeats_no_invalidation(both: Scene, what: str, watched: str, getattr_is: str) -> None:
-    """The kernel would ignore the answer to its GETATTR, and use the old size or mode."""
+async def test_the_end_of_a_watch_repeats_no_invalidation(both: Scene, attribute: str, watched: str, getattr_is: str) -> None:
+    """A second invalidation would make the kernel ignore the reply to its GETATTR and use the old size or mode."""
     ino, _ = await open_file(both.one, "f0")
-    await change(both.two, what)
+    await change(both.two, attribute)
     assert invalidations(both.one, ino)
-    asking = None if getattr_is == "unread" else eager.start(both.one.fs.attributes.ask_server(ino))
+    getattr_task = None if getattr_is == "unread" else eager.start(both.one.fs.attributes.ask_server(ino))
     if getattr_is == "answered":
-        await asking
+        await getattr_task
     await end_watch(both.one, ino if watched == "file" else both.one.fs.root)
     if getattr_is == "waiting":
-        await asking
+        await getattr_task
     assert not invalidations(both.one, ino)
 
 
-@pytest.mark.parametrize("what", ["size", "mode"])
+@pytest.mark.parametrize("attribute", ["size", "mode"])
 @pytest.mark.parametrize("meanwhile", ["nothing", "getattr", "close"])
-async def test_an_unannounced_change_is_invalidated_once(both: Scene, what: str, meanwhile: str) -> None:
+async def test_an_unannounced_change_is_invalidated_once(both: Scene, attribute: str, meanwhile: str) -> None:
     ino, opened = await open_file(both.one, "f0")
     await change(both.two, "size")
     await read(both.one.fs, ino, opened.fh)
     leader = both.harness.server.leader_state
     leader.tables.interest._table.remove_streams(leader.sessions.get(both.one.meta.session_id).stream.bit)
     invalidations(both.one, ino)
-    await change(both.two, what)
+    await change(both.two, attribute)
     assert not invalidations(both.one, ino)
 
     async def ask() -> list[bool]:
         await both.one.fs.attributes.ask_server(ino)
         return invalidations(both.one, ino)
 
-    asking = eager.start(ask()) if meanwhile == "getattr" else None
+    getattr_task = eager.start(ask()) if meanwhile == "getattr" else None
     acknowledgement = end_watch(both.one, ino)
     if meanwhile == "close":
         await close(both.one.fs, ino, opened.fh)
         assert ino not in both.one.fs.cache.files
     await acknowledgement
-    assert (await asking if asking else invalidations(both.one, ino)) == [what == "size"]
+    assert (await getattr_task if getattr_task else invalidations(both.one, ino)) == [attribute == "size"]
     assert not invalidations(both.one, ino), "the invalidation must not follow the new attributes"
 
 
 @pytest.mark.parametrize("meanwhile", ["close", "end of the watch"])
-async def test_a_late_answer_does_not_undo_a_comparison(both: Scene, meanwhile: str) -> None:
-    """The kernel would cache it, unless an invalidation happened to overtake it."""
+async def test_a_late_reply_does_not_replace_attributes_revalidated_after_a_watch_ends(both: Scene, meanwhile: str) -> None:
+    """The kernel would cache the stale attributes, unless an invalidation happened to overtake them."""
     ino, opened = await open_file(both.one, "f0")
     cache = both.one.fs.cache
     old, tick = cache.attrs.get(ino), cache.attrs.tick
@@ -185,14 +187,14 @@ async def test_a_late_answer_does_not_undo_a_comparison(both: Scene, meanwhile: 
 
 
 async def test_a_cached_open_survives_the_removal_that_ends_the_watch(both: Scene) -> None:
-    """L6."""
-    await epoch(both.one)
+    """Checks invariant L6."""
+    await open_all_files(both.one)
     ino, opened = await open_file(both.one, "f0")
-    later = await both.two.ino("f1")
+    unopened_ino = await both.two.ino("f1")
     use_up_credit(both)
     for name in ("f0", "f1"):
         await both.two.unlink(name)
-    await until(lambda: footprint.find(both.harness.server.store, later) is None)
+    await until(lambda: footprint.find(both.harness.server.store, unopened_ino) is None)
     assert await read(both.one.fs, ino, opened.fh) == b"old"
 
 
@@ -205,17 +207,19 @@ async def test_an_open_file_stays_watched_while_its_own_rename_is_unanswered(bot
     assert leader.tables.interest._table.of(ino).inode & leader.sessions.get(both.one.meta.session_id).stream.bit
 
 
-async def test_a_mount_whose_lease_is_refused_still_hears_of_changes_to_the_directory(both: Scene) -> None:
+async def test_a_mount_whose_lease_is_refused_is_still_notified_of_directory_changes(both: Scene) -> None:
     await both.two.mkdir("d")
     ino, interest = await both.one.ino("d"), both.harness.server.leader_state.tables.interest
-    interest._table.include(both.one.fs.root)  # as after many other changes: only the root's watches cover it
-    interest._table.end_inode_watches(interest._taken, ino)
+    interest._table.include(both.one.fs.root)  # As after many other changes, only the root's watches cover `d`.
+    interest._table.end_inode_watches(interest._used_bits, ino)
     interest.make_exclusive(both.one.meta.session_id, footprint.find(both.harness.server.store, ino), [], 1000, lambda _: None)
     await both.two.mkdir("d/sub")
     assert (await both.one.find("d")).fields.nlink == 3
 
 
-async def test_a_listing_ends_even_if_the_watch_ends_with_every_page(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_listing_completes_even_if_its_watch_is_evicted_after_every_page(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     readdir = queries.QUERIES["readdir"]
 
     def readdir_and_evict(query, session, stream, request):
@@ -230,7 +234,7 @@ async def test_a_listing_ends_even_if_the_watch_ends_with_every_page(both: Scene
         assert names(await walk(both.two.fs, both.two.fs.root, take=3)) == [b".", b"..", *map(str.encode, FILES)]
 
 
-async def test_a_leaseholder_that_loses_its_watch_caches_nothing_without_one(both: Scene) -> None:
+async def test_a_leaseholder_caches_no_stale_name_after_its_watch_is_evicted(both: Scene) -> None:
     await both.one.mkdir("d")
     await both.one.write("d/f", b"old")
     await both.one.sync()
@@ -245,10 +249,12 @@ async def test_a_leaseholder_that_loses_its_watch_caches_nothing_without_one(bot
 @pytest.mark.budget(full_s=30)
 async def test_mounts_with_hardly_any_watches_stay_coherent(tmp_path: Path, budget: Budget) -> None:
     for seed in budget.seeds():
-        async with scene(tmp_path / str(seed), watches_max=2 + seed % 8) as made:
+        async with scene(tmp_path / str(seed), watches_max=2 + seed % 8) as mounts:
             for path in ("a", "a/b", "c"):
-                await made.one.mkdir(path)
-            await asyncio.gather(*(change_and_look(made, random.Random(seed * 3 + worker), worker, 40) for worker in range(3)))
+                await mounts.one.mkdir(path)
+            await asyncio.gather(
+                *(change_and_look(mounts, random.Random(seed * 3 + worker), worker, 40) for worker in range(3))
+            )
 
 
 def test_the_index_of_children_is_bounded_and_complete() -> None:

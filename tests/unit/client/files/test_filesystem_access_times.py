@@ -1,4 +1,4 @@
-"""Access times and opens on trust at the client: what counts as a read, what is sent, and when nothing is."""
+"""Access times and cached opens in the client: which calls count as reads, and which requests they cause."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ async def read_once(fs: FileSystem, ino: int, flags: int = os.O_RDONLY) -> None:
     fs.locks.release(ino, opened.fh)
 
 
-async def reads(fs: FileSystem, meta: LocalMeta) -> int:
-    """How many inodes the service hears of, once everything is sent."""
-    before = noted(meta)
+async def reads_reported_on_close(fs: FileSystem, meta: LocalMeta) -> int:
+    """Close the file system, and return how many read inodes it reports to the service while closing."""
+    before = reported_reads(meta)
     await fs.close()
-    return noted(meta) - before
+    return reported_reads(meta) - before
 
 
-def noted(meta: LocalMeta) -> int:
+def reported_reads(meta: LocalMeta) -> int:
     return sum(len(request.inodes) for request in meta.asked("note_reads"))
 
 
@@ -66,71 +66,74 @@ FUTURE = 1 << 62
         (NOATIME, (5, 5, 5), False),
     ],
 )
-async def test_which_reads_count(meta: LocalMeta, policy: str, times: tuple[int, int, int], counted: bool) -> None:
+async def test_the_atime_policy_decides_which_reads_are_reported(
+    meta: LocalMeta, policy: str, times: tuple[int, int, int], counted: bool
+) -> None:
     fs = mount(meta, atime=policy)
     ino = set_times(meta, *times)
     await read_once(fs, ino)
-    assert await reads(fs, meta) == counted
+    assert await reads_reported_on_close(fs, meta) == counted
 
 
-async def test_a_read_costs_no_request_of_its_own_and_shows_at_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_read_updates_the_cached_atime_without_a_request(fs: FileSystem, meta: LocalMeta) -> None:
     ino = set_times(meta, 5 * NS, 5 * NS, 5 * NS)
     await read_once(fs, ino)
     assert meta.changes == 0
-    seen = (await answer(fs.attributes.getattr(ino, None))).fields
-    assert seen.atime_s > 5
-    assert seen.mtime_s == 5
-    await read_once(fs, ino)  # the answer to the open knows the old time still
-    assert await reads(fs, meta) == 1
-    assert meta.changes == 2  # the access time, and the use
+    fields = (await answer(fs.attributes.getattr(ino, None))).fields
+    assert fields.atime_s > 5
+    assert fields.mtime_s == 5
+    await read_once(fs, ino)  # the reply to the open still has the old atime
+    assert await reads_reported_on_close(fs, meta) == 1
+    assert meta.changes == 2  # one for the atime, one for the use map
     assert meta.inode(ino).atime_ns > 5 * NS
 
 
-async def test_what_is_no_read(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_noatime_reads_and_write_only_opens_do_not_update_atime(fs: FileSystem, meta: LocalMeta) -> None:
     ino = set_times(meta, 5, 5, 5)
     await read_once(fs, ino, os.O_RDONLY | os.O_NOATIME)
     opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
     fs.locks.release(ino, opened.fh)
-    assert await reads(fs, meta) == 0
+    assert await reads_reported_on_close(fs, meta) == 0
 
 
-async def test_an_open_of_kept_pages_counts_since_the_kernel_says_no_more(meta: LocalMeta) -> None:
+async def test_an_open_that_keeps_the_page_cache_counts_as_a_read(meta: LocalMeta) -> None:
+    """The kernel serves the reads from its page cache, so the mount sees only the open."""
     fs = mount(meta, atime=STRICTATIME)
     ino = set_times(meta, 5, 5, 5)
     first = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     fs.locks.release(ino, first.fh)
-    assert not fs.times._read
+    assert not fs.times._unreported
     second = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert second.keep_cache
-    assert list(fs.times._read) == [ino]
+    assert list(fs.times._unreported) == [ino]
     await fs.close()
 
 
-async def test_a_listing_counts(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_listing_counts_as_a_read_of_the_directory(fs: FileSystem, meta: LocalMeta) -> None:
     await answer(fs.attributes.getattr(ROOT, None))
     opened = await answer(fs.listings.opendir(ROOT, USER))
     await answer(fs.listings.readdir(ROOT, opened.fh, 0, plus=False))
-    assert await reads(fs, meta) == 1
+    assert await reads_reported_on_close(fs, meta) == 1
 
 
-async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_full_batch_of_access_times_is_sent_immediately(fs: FileSystem, meta: LocalMeta) -> None:
     for ino in range(1000, 1000 + BATCH_MAX + 1):
         fs.times.note(ino)
     await fs.cache.settled()
-    assert noted(meta) == BATCH_MAX
-    assert await reads(fs, meta) == 1
+    assert reported_reads(meta) == BATCH_MAX
+    assert await reads_reported_on_close(fs, meta) == 1
 
 
-# --- opens on trust
+# --- cached opens
 
 
-async def test_an_open_on_trust(meta: LocalMeta) -> None:
+async def test_only_a_read_only_reopen_of_an_unchanged_file_skips_the_server(meta: LocalMeta) -> None:
     meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
 
-    async def asked(flags: int = os.O_RDONLY) -> bool:
-        """Whether the open waited for the service; what is held behind is let go first."""
+    async def open_waits(flags: int = os.O_RDONLY) -> bool:
+        """Open and release the file. Return whether the open waited for the service."""
         meta.holding = True
         opening = fs.io.open(ino, flags, USER)
         task = asyncio.ensure_future(opening)
@@ -146,46 +149,50 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
         assert not meta.holds
         return waited
 
-    assert await asked()
-    assert not await asked()
-    assert await asked(os.O_WRONLY)
-    assert not await asked()
+    assert await open_waits()
+    assert not await open_waits()
+    assert await open_waits(os.O_WRONLY)
+    assert not await open_waits()
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
-    assert await asked()
+    assert await open_waits()
 
 
-async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_long_lived_cached_opens_are_reported_to_the_server(
+    meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
+) -> None:
     meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0.001, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
-    asked, read = [], meta.read
-    monkeypatch.setattr(meta, "read", lambda request: asked.append(request) or read(request))
+    requests, read = [], meta.read
+    monkeypatch.setattr(meta, "read", lambda request: requests.append(request) or read(request))
     fs.locks.release(ino, (await fs.io.open(ino, os.O_RDONLY, USER)).fh)
     opened = await fs.io.open(ino, os.O_RDONLY, USER)
-    await until(lambda: asked)
+    await until(lambda: requests)
     await fs.cache.settled()
-    assert (len(asked), meta.holds[ino]) == (1, 1)
+    assert (len(requests), meta.holds[ino]) == (1, 1)
     fs.locks.release(ino, opened.fh)
     assert not meta.holds
 
 
-async def test_a_file_whose_pages_are_kept_is_opened_without_its_map(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_open_that_keeps_the_page_cache_does_not_fetch_extents(
+    meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ino = meta.path(b"f").ino
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=100))
-    fs, asked, read = mount(meta, atime=NOATIME), [], meta.read
-    monkeypatch.setattr(meta, "read", lambda request: asked.append(request) or read(request))
+    fs, requests, read = mount(meta, atime=NOATIME), [], meta.read
+    monkeypatch.setattr(meta, "read", lambda request: requests.append(request) or read(request))
     for _ in range(2):
         await read_once(fs, ino)
-    assert [one.open.want_slices for one in asked if one.HasField("open")] == [True, False]
+    assert [request.open.want_slices for request in requests if request.HasField("open")] == [True, False]
 
 
-async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
+async def test_a_cached_open_of_a_deleted_file_becomes_stale(meta: LocalMeta) -> None:
     meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
-    await answer(fs.attributes.getattr(ROOT, None))  # takes the release along
+    await answer(fs.attributes.getattr(ROOT, None))  # this request also carries the release
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"f"), told=False)
     opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     await fs.cache.settled()
@@ -194,10 +201,8 @@ async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
     assert not meta.holds
 
 
-async def test_a_service_that_is_gone_does_not_keep_a_mount_from_ending(
-    meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A mount that had read something lived on after its end for as long as no server answered."""
+async def test_an_unreachable_service_does_not_block_unmounting(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a mount that had read a file did not exit until a server answered."""
     monkeypatch.setattr(access_times, "CLOSE_S", 0.01)
     fs = mount(meta)
     await read_once(fs, set_times(meta, 5, 5, 5))

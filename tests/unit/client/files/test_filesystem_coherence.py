@@ -1,4 +1,4 @@
-"""Others change things: notifications, races between answers and invalidations, resets."""
+"""Cache coherence when other mounts make changes: notifications, races between replies and invalidations, and resets."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.kit.client.local_mount import USER, Kernel, mount
 from tests.kit.logs import capture_logs
 
 
-async def sent(meta: LocalMeta, awaitable) -> asyncio.Task:
-    """A call whose request is on its way."""
+async def start_request(meta: LocalMeta, awaitable) -> asyncio.Task:
+    """Start a call, and return its task once it has sent a request."""
     before = len(meta.sent)
     task = asyncio.ensure_future(awaitable)
     for _ in range(10):
@@ -30,11 +30,11 @@ async def sent(meta: LocalMeta, awaitable) -> asyncio.Task:
 
 
 def chmod(meta: LocalMeta, ino: int, mode: int, *, told: bool = True) -> None:
-    """By another mount."""
+    """Change the mode as another mount would."""
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=mode), told=told)
 
 
-async def test_a_foreign_change_is_seen_and_told_to_the_kernel(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_remote_change_is_visible_and_invalidates_the_kernel_cache(fs: FileSystem, meta: LocalMeta) -> None:
     kernel = Kernel()
     fs.attach_kernel(kernel)
     ino = await make(fs, ROOT, b"a")
@@ -47,16 +47,16 @@ async def test_a_foreign_change_is_seen_and_told_to_the_kernel(fs: FileSystem, m
 
 
 async def test_a_directory_that_was_just_made_is_watched(fs: FileSystem, meta: LocalMeta) -> None:
-    """Its maker takes it for empty without ever having read it."""
+    """The mount that created the directory caches it as empty without ever reading it."""
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     assert at_once(fs.names.lookup(top, b"theirs", USER)) is None
     meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))
     assert await lookup(fs, top, b"theirs") is not None
 
 
-async def test_after_a_reset_the_kernel_asks_again_for_what_it_would_keep_for_long(meta: LocalMeta) -> None:
-    """Others may have changed it while nobody could tell."""
-    for ttl_s, told in ((600.0, True), (1.0, False)):
+async def test_a_reconnect_invalidates_kernel_attributes_that_have_a_long_ttl(meta: LocalMeta) -> None:
+    """Other mounts may have changed them while no notification could arrive."""
+    for ttl_s, is_invalidated in ((600.0, True), (1.0, False)):
         kernel = Kernel()
         fs = mount(meta, entry_ttl_s=ttl_s, attr_ttl_s=ttl_s)
         fs.attach_kernel(kernel)
@@ -66,12 +66,12 @@ async def test_after_a_reset_the_kernel_asks_again_for_what_it_would_keep_for_lo
         assert (kernel.inodes, kernel.entries) == ([], []), "there is nobody to ask yet"
         meta.reset("reconnected")
         await fs.cache.settled()
-        assert ((ino, False) in kernel.inodes) is told
+        assert ((ino, False) in kernel.inodes) is is_invalidated
         assert not kernel.entries, "an old kernel would drop the names, and the mounts on them"
 
 
-async def test_a_mount_that_is_back_shows_no_name_or_attribute_from_before(meta: LocalMeta) -> None:
-    """The kernel would use them for another second, and the service answers the changes of other mounts from now on."""
+async def test_disconnecting_and_reconnecting_each_expire_the_kernel_cache(meta: LocalMeta) -> None:
+    """Otherwise the kernel would use old names and attributes for another second, while changes of other mounts complete."""
     kernel = Kernel()
     fs = mount(meta, entry_ttl_s=1.0, attr_ttl_s=1.0)
     fs.attach_kernel(kernel)
@@ -81,7 +81,7 @@ async def test_a_mount_that_is_back_shows_no_name_or_attribute_from_before(meta:
     assert kernel.expiries == 2
 
 
-async def test_an_open_renews_the_size_that_the_kernel_uses(meta: LocalMeta) -> None:
+async def test_an_open_after_a_reconnect_invalidates_the_kernel_attributes(meta: LocalMeta) -> None:
     """A program that opens a file by a name from before a lost connection would otherwise read up to the old size."""
     kernel = Kernel()
     fs = mount(meta, entry_ttl_s=1.0, attr_ttl_s=1.0)
@@ -96,8 +96,8 @@ async def test_an_open_renews_the_size_that_the_kernel_uses(meta: LocalMeta) -> 
     assert kernel.inodes == [(ino, False)]
 
 
-async def test_a_name_is_asked_for_again_when_its_file_is_found_to_be_gone(fs: FileSystem, meta: LocalMeta) -> None:
-    """Another mount has put a new file in its place, and nobody has told us yet."""
+async def test_a_name_is_looked_up_again_after_opening_its_deleted_inode_fails(fs: FileSystem, meta: LocalMeta) -> None:
+    """Another mount has replaced the file, and the notification has not arrived yet."""
     old = await make(fs, ROOT, b"a")
     assert (await lookup(fs, ROOT, b"a")).ino == old
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"a"), told=False)
@@ -107,11 +107,11 @@ async def test_a_name_is_asked_for_again_when_its_file_is_found_to_be_gone(fs: F
     assert (await lookup(fs, ROOT, b"a")).ino == meta.path(b"a").ino
 
 
-async def test_an_answer_that_an_invalidation_has_overtaken_is_not_kept(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_reply_overtaken_by_an_invalidation_is_not_cached(fs: FileSystem, meta: LocalMeta) -> None:
     ino = await make(fs, ROOT, b"a")
     chmod(meta, ino, 0o600)
     meta.holding = True
-    old = await sent(meta, fs.attributes.getattr(ino, None))
+    old = await start_request(meta, fs.attributes.getattr(ino, None))
     chmod(meta, ino, 0o640)
     meta.deliver()
     assert (await old).fields.mode & 0o777 == 0o600
@@ -123,8 +123,8 @@ async def test_an_older_answer_does_not_replace_a_newer_one(fs: FileSystem, meta
     meta.populate(ROOT, [b"a"])
     ino = meta.path(b"a").ino
     meta.holding = True
-    old = await sent(meta, fs.attributes.getattr(ino, None))
-    new = await sent(meta, fs.attributes.setattr(ino, AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, USER))
+    old = await start_request(meta, fs.attributes.getattr(ino, None))
+    new = await start_request(meta, fs.attributes.setattr(ino, AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, USER))
     meta.deliver(-1)
     meta.deliver()
     await asyncio.gather(old, new)
@@ -134,29 +134,29 @@ async def test_an_older_answer_does_not_replace_a_newer_one(fs: FileSystem, meta
 async def test_a_lookup_that_was_overtaken_by_our_unlink_does_not_bring_the_name_back(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"a"])
     meta.holding = True
-    looked = await sent(meta, fs.names.lookup(ROOT, b"a", USER))
-    removed = await sent(meta, fs.names.unlink(ROOT, b"a", USER))
+    lookup_task = await start_request(meta, fs.names.lookup(ROOT, b"a", USER))
+    unlink_task = await start_request(meta, fs.names.unlink(ROOT, b"a", USER))
     meta.deliver(-1)
     meta.deliver()
-    await asyncio.gather(looked, removed)
+    await asyncio.gather(lookup_task, unlink_task)
     meta.holding = False
     assert await lookup(fs, ROOT, b"a") is None
 
 
 async def test_a_miss_that_was_overtaken_by_our_create_does_not_hide_the_name(fs: FileSystem, meta: LocalMeta) -> None:
     meta.holding = True
-    looked = await sent(meta, fs.names.lookup(ROOT, b"a", USER))
-    made = await sent(meta, fs.names.mkdir(ROOT, b"a", 0o755, 0, USER))
+    lookup_task = await start_request(meta, fs.names.lookup(ROOT, b"a", USER))
+    mkdir_task = await start_request(meta, fs.names.mkdir(ROOT, b"a", 0o755, 0, USER))
     meta.deliver(-1)
     meta.deliver()
-    await asyncio.gather(looked, made)
+    await asyncio.gather(lookup_task, mkdir_task)
     assert (await lookup(fs, ROOT, b"a")).ino == meta.path(b"a").ino
 
 
-async def test_a_page_that_was_overtaken_leaves_the_name_in_doubt(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_listing_page_overtaken_by_invalidations_caches_no_stale_names(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"a", b"b"])
     meta.holding = True
-    listing = await sent(meta, fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 0, plus=True))
+    listing = await start_request(meta, fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 0, plus=True))
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"a"))
     meta.foreign(create=pb.Create(parent=ROOT, name=b"c", mode=0o600))
     meta.deliver()
@@ -167,7 +167,7 @@ async def test_a_page_that_was_overtaken_leaves_the_name_in_doubt(fs: FileSystem
     assert (await lookup(fs, ROOT, b"b")) is not None
 
 
-async def test_a_reset_forgets_everything(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_reset_drops_all_cached_metadata(fs: FileSystem, meta: LocalMeta) -> None:
     kernel = Kernel()
     fs.attach_kernel(kernel)
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
@@ -182,12 +182,12 @@ async def test_a_reset_forgets_everything(fs: FileSystem, meta: LocalMeta) -> No
     fs.locks.release(attr.ino, opened.fh)
 
 
-async def test_a_reset_overtakes_what_is_under_way(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_replies_in_flight_during_a_reset_are_not_cached(fs: FileSystem, meta: LocalMeta) -> None:
     ino = await make(fs, ROOT, b"a")
     chmod(meta, ino, 0o600)
     meta.holding = True
-    old = await sent(meta, fs.attributes.getattr(ino, None))
-    page = await sent(meta, fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 0, plus=True))
+    old = await start_request(meta, fs.attributes.getattr(ino, None))
+    page = await start_request(meta, fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 0, plus=True))
     chmod(meta, ino, 0o755, told=False)
     meta.populate(ROOT, [b"quiet"])
     meta.holding = False
@@ -216,8 +216,8 @@ async def test_the_memory_of_caches_is_bounded(meta: LocalMeta) -> None:
         assert (await lookup(fs, top, b"n77")).ino == meta.path(b"d%d" % d, b"n77").ino
 
 
-async def test_what_a_listing_has_shown_does_not_outlast_the_commit_of_a_file(fs: FileSystem, meta: LocalMeta) -> None:
-    """After a lost connection the file counts as changed by others, so that its commit did not update the cached attributes."""
+async def test_a_commit_replaces_the_attributes_cached_by_a_listing(fs: FileSystem, meta: LocalMeta) -> None:
+    """Regression: after a disconnect the file counted as changed remotely, so its commit left stale cached attributes."""
     attr, opened = await fs.io.create(ROOT, b"a", 0o644, 0, os.O_WRONLY | os.O_CREAT, USER)
     await answer(fs.io.write(attr.ino, opened.fh, 0, memoryview(b"written"), False))
     meta.reset("lost")
@@ -227,23 +227,23 @@ async def test_what_a_listing_has_shown_does_not_outlast_the_commit_of_a_file(fs
     assert (await answer(fs.attributes.getattr(attr.ino, None))).fields.size == 7
 
 
-async def test_an_own_change_shows_although_many_invalidations_overtook_its_answer() -> None:
-    """Beyond MARKS_MAX, every answer under way counts as overtaken. The cache kept the attributes from before the change."""
+async def test_a_local_change_is_visible_even_if_many_invalidations_overtake_its_reply() -> None:
+    """Regression: the cache kept the old attributes, because beyond MARKS_MAX every reply in flight counts as overtaken."""
     meta = LocalMeta()
     fs = mount(meta)
     before = (await answer(fs.attributes.getattr(ROOT, None))).fields.nlink
     meta.holding = True
-    making = asyncio.ensure_future(fs.names.mkdir(ROOT, b"d", 0o755, 0, USER))
+    mkdir_task = asyncio.ensure_future(fs.names.mkdir(ROOT, b"d", 0o755, 0, USER))
     await asyncio.sleep(0)
     for ino in range(1000, 1001 + MARKS_MAX):
         fs.cache.notified(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
     meta.holding = False
     meta.deliver()
-    await making
+    await mkdir_task
     assert (await answer(fs.attributes.getattr(ROOT, None))).fields.nlink == before + 1
 
 
-async def test_a_mount_without_the_right_to_cache_always_asks(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_mount_that_may_not_cache_always_asks_the_server(fs: FileSystem, meta: LocalMeta) -> None:
     kernel = Kernel()
     fs.attach_kernel(kernel)
     meta.attachment = replace(meta.attachment, uncached=True)

@@ -1,4 +1,4 @@
-"""Open files: what open, close, write and setattr cost, and in which order things reach the metadata."""
+"""Open files: which requests open, close, write and setattr send, and in which order the changes reach the metadata."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_create_write_close_is_one_create_and_one_commit(fs: FileSystem, m
     assert not fs.cache.files
 
 
-async def test_closing_what_is_clean_asks_nothing(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_closing_a_clean_file_sends_no_request(fs: FileSystem, meta: LocalMeta) -> None:
     ino = await make(fs, ROOT, b"f")
     before = len(meta.sent)
     opened = await answer(fs.io.open(ino, os.O_RDWR, USER))
@@ -55,21 +55,21 @@ async def test_closing_what_is_clean_asks_nothing(fs: FileSystem, meta: LocalMet
     assert not meta.holds
 
 
-async def test_open_shows_what_was_written_elsewhere_before_anybody_said_so(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_open_sees_a_remote_write_before_its_notification_arrives(fs: FileSystem, meta: LocalMeta) -> None:
     """Close-to-open must not depend on how fast a notification travels."""
     ino, fh = await create(fs)
     second = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     meta.foreign_write(ino, b"theirs", told=False)
     third = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert not third.keep_cache
-    for one in (fh, second.fh, third.fh):
+    for handle in (fh, second.fh, third.fh):
         assert meta.holds[ino]
-        assert await read(fs, ino, one) == b"theirs"
-        fs.locks.release(ino, one)
+        assert await read(fs, ino, handle) == b"theirs"
+        fs.locks.release(ino, handle)
     assert not meta.holds
 
 
-async def test_the_kernel_keeps_its_pages_while_only_we_write(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_the_kernel_keeps_its_pages_until_another_mount_writes(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"mine")
     await close(fs, ino, fh)
@@ -84,14 +84,14 @@ async def test_the_kernel_keeps_its_pages_while_only_we_write(fs: FileSystem, me
     assert (await answer(fs.io.open(ino, os.O_RDONLY, USER))).keep_cache
 
 
-async def test_direct_io_is_said(fs: FileSystem) -> None:
+async def test_o_direct_sets_direct_io_only_for_writable_handles(fs: FileSystem) -> None:
     ino = await make(fs, ROOT, b"f")
-    for flags, is_said in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: True, os.O_RDONLY: False}.items():
-        assert (await answer(fs.io.open(ino, flags | os.O_DIRECT, USER))).direct_io == is_said
+    for flags, expected in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: True, os.O_RDONLY: False}.items():
+        assert (await answer(fs.io.open(ino, flags | os.O_DIRECT, USER))).direct_io == expected
 
 
 async def test_a_time_that_was_set_is_not_undone_by_the_commit(fs: FileSystem, meta: LocalMeta) -> None:
-    """cp -p and tar: write, utimens, close."""
+    """`cp -p` and tar call write, utimens and close in this order."""
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     attr = await fs.attributes.setattr(ino, times(1234 * NS + 5), fh, USER)
@@ -109,11 +109,11 @@ async def test_setting_a_time_does_not_wait_for_the_store(
     file, stored = fs.cache.files[ino].data, asyncio.Event()
     flush = file.flush
 
-    async def slowly() -> Attr | None:
+    async def flush_slowly() -> Attr | None:
         await stored.wait()
         return await flush()
 
-    monkeypatch.setattr(file, "flush", slowly)
+    monkeypatch.setattr(file, "flush", flush_slowly)
     tomorrow = file.written_ns + 86400 * NS
     attr = await fs.attributes.setattr(ino, times(tomorrow), fh, USER)
     assert file.dirty
@@ -129,19 +129,19 @@ async def test_setting_a_time_does_not_wait_for_the_store(
     assert (meta.content(ino), inode.mtime_ns, inode.mode & 0o7777) == (b"hello", tomorrow, 0o4755)
 
 
-async def test_a_change_in_the_same_log_entry_as_a_commit_and_after_it_stays(
+async def test_a_chmod_that_follows_a_commit_in_the_same_log_entry_stays_cached(
     fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """tar: the commit and the chmod were answered with the same version, and the mode from before the chmod was remembered."""
+    """Regression: under tar, the replies to a commit and a chmod had the same version, and the old mode stayed cached."""
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
-    file, stored, told = fs.cache.files[ino].data, asyncio.Event(), asyncio.Event()
+    file, stored, may_return = fs.cache.files[ino].data, asyncio.Event(), asyncio.Event()
     flush = file.flush
 
     async def slow_to_return() -> Attr | None:
         attr = await flush()
         stored.set()
-        await told.wait()
+        await may_return.wait()
         return attr
 
     monkeypatch.setattr(file, "flush", slow_to_return)
@@ -150,12 +150,12 @@ async def test_a_change_in_the_same_log_entry_as_a_commit_and_after_it_stays(
     meta.writes.joins = True
     await fs.attributes.setattr(ino, AttrChanges(1, 0o751, 0, 0, 0, 0, 0, 0), fh, USER)
     assert meta.inode(ino).version == meta.inode(ino).data_version
-    told.set()
+    may_return.set()
     await close(fs, ino, fh)
     assert at_once(fs.attributes.getattr(ino, None)).fields.mode & 0o7777 == 0o751
 
 
-async def test_a_write_after_the_time_was_set_counts(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_write_after_utimens_updates_mtime(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await fs.attributes.setattr(ino, times(1234 * NS), fh, USER)
     await write(fs, ino, fh, 0, b"hello")
@@ -173,7 +173,7 @@ async def test_a_setuid_bit_that_is_set_after_the_write_stays(fs: FileSystem, me
     assert meta.inode(ino).mode & 0o7777 == 0o4755
 
 
-async def test_a_write_takes_the_setuid_bit_at_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_write_clears_the_setuid_bit_immediately(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
     await write(fs, ino, fh, 0, b"hello", kill=True)
@@ -183,7 +183,7 @@ async def test_a_write_takes_the_setuid_bit_at_once(fs: FileSystem, meta: LocalM
 
 
 @pytest.mark.parametrize("size", [0, 3, 5, 9])
-async def test_truncate_after_write(fs: FileSystem, meta: LocalMeta, size: int) -> None:
+async def test_truncate_applies_to_uncommitted_writes(fs: FileSystem, meta: LocalMeta, size: int) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     attr = await fs.attributes.setattr(ino, AttrChanges(1 << 3, 0, 0, 0, size, 0, 0, 0), fh, USER)
@@ -196,7 +196,7 @@ async def test_truncate_after_write(fs: FileSystem, meta: LocalMeta, size: int) 
     assert meta.inode(ino).mtime_ns == mtime_ns  # the truncation came last
 
 
-async def test_open_with_truncate(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_o_trunc_discards_earlier_writes_and_clears_setuid(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     await fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
@@ -210,37 +210,37 @@ async def test_open_with_truncate(fs: FileSystem, meta: LocalMeta) -> None:
     assert not meta.holds
 
 
-async def test_writes_wait_while_the_file_is_cut(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_writes_wait_for_a_truncation_in_progress(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     meta.holding = True
-    cut = asyncio.ensure_future(fs.attributes.setattr(ino, AttrChanges(1 << 3, 0, 0, 0, 0, 0, 0, 0), fh, USER))
+    truncation = asyncio.ensure_future(fs.attributes.setattr(ino, AttrChanges(1 << 3, 0, 0, 0, 0, 0, 0, 0), fh, USER))
     await asyncio.sleep(0)
-    late = asyncio.ensure_future(write(fs, ino, fh, 0, b"late"))
+    late_write = asyncio.ensure_future(write(fs, ino, fh, 0, b"late"))
     for _ in range(5):
         await asyncio.sleep(0)
-    assert not late.done()
+    assert not late_write.done()
     meta.holding = False
     meta.deliver()
-    assert await late == 4
-    await cut
+    assert await late_write == 4
+    await truncation
     await close(fs, ino, fh)
     assert meta.content(ino) == b"late"
 
 
-async def test_append_writes_at_the_end_as_this_mount_knows_it(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_append_uses_the_size_known_to_the_mount_not_the_kernel_offset(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs, flags=os.O_WRONLY | os.O_APPEND)
     await write(fs, ino, fh, 0, b"one")
     await close(fs, ino, fh)
     meta.foreign_write(ino, b"one, two")
     opened = await answer(fs.io.open(ino, os.O_WRONLY | os.O_APPEND, USER))
-    await write(fs, ino, opened.fh, 3, b", three")  # the kernel has not heard
+    await write(fs, ino, opened.fh, 3, b", three")  # the kernel still has the old size
     await close(fs, ino, opened.fh)
     assert meta.content(ino) == b"one, two, three"
 
 
-async def test_an_append_returns_when_the_pages_of_a_reader_are_dropped(fs: FileSystem) -> None:
-    """The answer raises the kernel's size, and the reader's last page ends in zeros."""
+async def test_an_append_waits_until_the_pages_of_a_reader_are_dropped(fs: FileSystem) -> None:
+    """The reply increases the file size in the kernel, which would expose the zeros at the end of the last cached page."""
     kernel, dropped = Kernel(), asyncio.get_running_loop().create_future()
     kernel.cleared = lambda inodes: dropped
     fs.attach_kernel(kernel)
@@ -319,20 +319,20 @@ async def test_an_unlinked_file_lives_until_its_last_close_and_is_not_stored(fs:
     assert not meta.holds
 
 
-async def test_what_was_dirty_at_release_is_stored_behind(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_dirty_data_is_committed_in_the_background_after_release(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
-    fs.locks.release(ino, fh)  # no flush before: a process that was killed
+    fs.locks.release(ino, fh)  # without a flush, as for a killed process
     assert meta.holds == {ino: 1}
-    again = await answer(fs.io.open(ino, os.O_RDONLY, USER))  # meanwhile somebody opens it
+    reopened = await answer(fs.io.open(ino, os.O_RDONLY, USER))  # reopened during the background flush
     await fs.cache.settled()
     assert meta.content(ino) == b"hello"
     assert meta.holds[ino]
-    fs.locks.release(ino, again.fh)
+    fs.locks.release(ino, reopened.fh)
     assert not meta.holds
 
 
-async def test_the_store_behind_one_killed_writer_keeps_the_data_of_the_next(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_background_flush_does_not_drop_the_data_of_the_next_writer(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     data, turns = fs.cache.files[ino].data, [asyncio.Event(), asyncio.Event()]
     flush, waits = data.flush, iter(turns)
@@ -354,13 +354,13 @@ async def test_the_store_behind_one_killed_writer_keeps_the_data_of_the_next(fs:
     fs.locks.release(ino, fh)
     for turn in turns:
         turn.set()
-        for _ in range(10):  # the task ends, with all that it starts
+        for _ in range(10):  # let the task and its subtasks finish
             await asyncio.sleep(0)
     await fs.cache.settled()
     assert meta.content(ino) == b"hello again"
 
 
-async def test_errors_of_storing_come_out_of_flush(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_flush_reports_commit_errors(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     meta.failures["commit_slices"] = errno.ENOSPC
@@ -370,7 +370,7 @@ async def test_errors_of_storing_come_out_of_flush(fs: FileSystem, meta: LocalMe
     await close(fs, ino, fh)
 
 
-async def test_an_expired_session_loses_what_was_dirty_and_ends_its_writers(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_session_expiry_discards_dirty_data_and_fails_its_handles(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     second = await answer(fs.io.open(ino, os.O_RDWR, USER))
     clean, clean_fh = await create(fs, b"clean")
@@ -378,36 +378,36 @@ async def test_an_expired_session_loses_what_was_dirty_and_ends_its_writers(fs: 
     meta.reset("expired")
     await fs.cache.settled()
     assert meta.holds == {ino: 1, clean: 1}
-    for one in (fh, second.fh):
+    for handle in (fh, second.fh):
         with pytest.raises(FsError, match="EIO"):
-            await answer(fs.fsync(ino, one, False))
-        assert fs.fsync(ino, one, False) is None
+            await answer(fs.fsync(ino, handle, False))
+        assert fs.fsync(ino, handle, False) is None
     assert fs.fsync(clean, clean_fh, False) is None
     assert await read(fs, ino, fh) == b""
     with pytest.raises(FsError, match="EIO"):
         await write(fs, ino, fh, 4, b"after a hole")
     reopened = await answer(fs.io.open(ino, os.O_RDWR, USER))
     await write(fs, ino, reopened.fh, 0, b"kept")
-    for one in (fh, second.fh, reopened.fh):
-        await close(fs, ino, one)
+    for handle in (fh, second.fh, reopened.fh):
+        await close(fs, ino, handle)
     await close(fs, clean, clean_fh)
     assert meta.content(ino) == b"kept"
     assert not meta.holds
 
 
-async def test_what_an_expired_session_wrote_never_lands_over_what_others_write(fs: FileSystem, meta: LocalMeta) -> None:
-    """Not by a flush that was under way either, nor by one that comes before the file is opened again."""
+async def test_dirty_data_of_an_expired_session_never_overwrites_remote_writes(fs: FileSystem, meta: LocalMeta) -> None:
+    """This covers both a flush that was in progress at the expiry and a flush that starts before the file is reopened."""
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"lost")
     flush = asyncio.ensure_future(fs.fsync(ino, fh, False))  # type: ignore[arg-type]
     await asyncio.sleep(0)
     meta.reset("expired")
     meta.foreign_write(ino, b"theirs, and longer")
-    later = fs.locks.flush(ino, fh, 0)
-    assert later is not None
-    for one in (flush, later):
+    later_flush = fs.locks.flush(ino, fh, 0)
+    assert later_flush is not None
+    for pending_flush in (flush, later_flush):
         with pytest.raises(FsError, match="EIO"):
-            await one
+            await pending_flush
     await fs.cache.settled()
     assert meta.content(ino) == b"theirs, and longer"
     assert await read(fs, ino, fh) == b"theirs, and longer"
@@ -415,7 +415,7 @@ async def test_what_an_expired_session_wrote_never_lands_over_what_others_write(
     assert meta.content(ino) == b"theirs, and longer"
 
 
-async def test_a_lost_stream_loses_nothing(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_dirty_data_survives_a_lost_stream(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"kept")
     meta.reset("lost")
@@ -424,25 +424,25 @@ async def test_a_lost_stream_loses_nothing(fs: FileSystem, meta: LocalMeta) -> N
     assert meta.content(ino) == b"kept"
 
 
-async def test_a_handle_that_another_process_gave_out_is_opened_again(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_handle_from_a_previous_worker_is_reopened(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs, flags=os.O_WRONLY | os.O_APPEND)
     await write(fs, ino, fh, 0, b"one")
     await close(fs, ino, fh)
-    heir = mount(meta)
-    assert await write(heir, ino, fh, 0, b" two") == 4
-    await close(heir, ino, fh)
+    successor = mount(meta)
+    assert await write(successor, ino, fh, 0, b" two") == 4
+    await close(successor, ino, fh)
     assert meta.content(ino) == b"one two"
     assert not meta.holds
 
 
-async def test_seek(fs: FileSystem) -> None:
+async def test_seek_data_and_seek_hole_see_uncommitted_writes(fs: FileSystem) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     assert await answer(fs.io.lseek(ino, fh, 2, os.SEEK_DATA)) == 2
     assert await answer(fs.io.lseek(ino, fh, 2, os.SEEK_HOLE)) == 5
 
 
-async def test_fallocate_comes_after_what_was_written(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_fallocate_is_ordered_after_buffered_writes(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     await fs.io.fallocate(ino, fh, 1, 3, 3, USER)
@@ -458,7 +458,7 @@ async def test_fallocate_comes_after_what_was_written(fs: FileSystem, meta: Loca
     assert meta.content(ino) == b"h\0\0\0o" + bytes(5) + b"!"
 
 
-async def test_a_copy_has_what_was_written_to_either_file(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_copy_range_sees_buffered_writes_to_both_files(fs: FileSystem, meta: LocalMeta) -> None:
     source, fh = await create(fs, b"source")
     target, fh2 = await create(fs, b"target")
     await write(fs, source, fh, 0, b"hello")
@@ -473,8 +473,8 @@ async def test_a_copy_has_what_was_written_to_either_file(fs: FileSystem, meta: 
     assert not meta.holds
 
 
-async def test_a_file_without_a_name(fs: FileSystem, meta: LocalMeta) -> None:
-    """It is held open; what is dirty at its last close is stored only if it got a name."""
+async def test_a_tmpfile_commits_its_data_on_close_only_if_it_was_linked(fs: FileSystem, meta: LocalMeta) -> None:
+    """The server keeps the unnamed file for as long as it is open."""
     attr, opened = await fs.io.tmpfile(ROOT, 0o666, 0o022, os.O_RDWR, USER)
     assert (attr.fields.nlink, attr.fields.mode & 0o7777) == (0, 0o644)
     assert meta.holds[attr.ino] == 1
@@ -490,13 +490,13 @@ async def test_a_file_without_a_name(fs: FileSystem, meta: LocalMeta) -> None:
     assert meta.content(meta.path(b"name").ino) == b"kept"
 
 
-async def test_too_big(fs: FileSystem) -> None:
+async def test_a_write_beyond_the_maximum_file_size_fails_with_efbig(fs: FileSystem) -> None:
     ino, fh = await create(fs)
     with pytest.raises(FsError, match="EFBIG"):
         fs.io.write(ino, fh, 2**57, memoryview(b"x"), False)
 
 
-async def test_xattrs(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_missing_xattrs_are_cached_and_xattr_changes_are_visible(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"f"])
     ino = meta.path(b"f").ino
     await answer(fs.attributes.getattr(ino, None))
@@ -520,7 +520,7 @@ async def test_xattrs(fs: FileSystem, meta: LocalMeta) -> None:
     assert at_once(fs.attributes.getattr(ino, None)).fields.version >> 20 == meta.inode(ino).version
 
 
-async def test_statfs_is_asked_once_a_second(meta: LocalMeta) -> None:
+async def test_statfs_is_cached_for_one_second(meta: LocalMeta) -> None:
     now = [100.0]
     fs = mount(meta, clock=lambda: now[0])
     for name in (b"a", b"b", b"c"):
@@ -541,6 +541,6 @@ async def test_closing_the_file_system_stores_everything(fs: FileSystem, meta: L
     assert meta.content(ino) == b"hello"
 
 
-async def test_statfs_of_what_is_gone_is_that_of_the_mount(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_statfs_of_a_deleted_inode_falls_back_to_the_mount_root(fs: FileSystem, meta: LocalMeta) -> None:
     assert (await answer(fs.attributes.statfs(99, USER))).blocks
     assert [request.ino for request in meta.asked("statfs")] == [99, ROOT]

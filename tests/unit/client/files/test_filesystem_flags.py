@@ -1,4 +1,4 @@
-"""Inode flags at the client: who may change them, and that nothing is written or forgotten that they forbid."""
+"""Inode flags in the client: who may change them, and how they restrict writes, truncations and opens."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from tests.kit.client.local_mount import SUPERUSER, USER
 
 pytestmark = pytest.mark.usefixtures("privileges")
 
-OWNER = Caller(1000, 1000, 0)  # a process that cannot be seen: it has no capabilities
+OWNER = Caller(1000, 1000, 0)  # pid 0 cannot be inspected, so it has no capabilities
 
 
-async def opened(fs: FileSystem, flags: int = os.O_RDWR) -> tuple[int, int]:
+async def create_file(fs: FileSystem, flags: int = os.O_RDWR) -> tuple[int, int]:
     attr, file = await fs.io.create(ROOT, b"f", 0o644, 0o022, flags | os.O_CREAT, USER)
     return attr.ino, file.fh
 
 
-async def test_flags_are_set_and_known_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
-    ino, _ = await opened(fs)
+async def test_getflags_is_answered_from_the_cache_until_a_remote_change(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, _ = await create_file(fs)
     assert at_once(fs.attributes.getflags(ino)) == 0
     assert await fs.attributes.setflags(ino, IMMUTABLE_FL | NODUMP_FL, SUPERUSER) == IMMUTABLE_FL | NODUMP_FL
     before = len(meta.sent)
@@ -38,8 +38,8 @@ async def test_flags_are_set_and_known_without_asking(fs: FileSystem, meta: Loca
     assert await answer(fs.attributes.getflags(ino)) == 0
 
 
-async def test_who_may_change_which(fs: FileSystem) -> None:
-    ino, _ = await opened(fs)
+async def test_changing_the_immutable_or_append_flag_requires_privileges(fs: FileSystem) -> None:
+    ino, _ = await create_file(fs)
     assert await refusal(fs.attributes.setflags(ino, IMMUTABLE_FL, OWNER)) == errno.EPERM
     assert await refusal(fs.attributes.setflags(ino, 0x04, SUPERUSER)) == errno.EOPNOTSUPP
     await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
@@ -47,8 +47,8 @@ async def test_who_may_change_which(fs: FileSystem) -> None:
     assert await fs.attributes.setflags(ino, APPEND_FL | NODUMP_FL, OWNER) == APPEND_FL | NODUMP_FL
 
 
-async def test_what_was_written_before_is_stored_before(fs: FileSystem, meta: LocalMeta) -> None:
-    ino, fh = await opened(fs)
+async def test_buffered_writes_are_committed_before_a_file_becomes_immutable(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, fh = await create_file(fs)
     fs.io.write(ino, fh, 0, memoryview(b"before"), False)
     await fs.attributes.setflags(ino, IMMUTABLE_FL, SUPERUSER)
     assert meta.content(ino) == b"before"
@@ -57,7 +57,7 @@ async def test_what_was_written_before_is_stored_before(fs: FileSystem, meta: Lo
 
 
 async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: LocalMeta) -> None:
-    ino, fh = await opened(fs)
+    ino, fh = await create_file(fs)
     fs.io.write(ino, fh, 0, memoryview(b"x"), False)
     await answer(fs.locks.flush(ino, fh, 0))
     meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=IMMUTABLE_FL))
@@ -66,19 +66,19 @@ async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: L
     assert await answer(fs.io.write(ino, fh, 0, memoryview(b"y"), False)) == 1
 
 
-async def test_a_truncation_that_is_refused_forgets_nothing(fs: FileSystem, meta: LocalMeta) -> None:
-    """The client drops what lies beyond the new end before it asks, because the server refuses no truncation but this."""
-    ino, fh = await opened(fs, os.O_WRONLY | os.O_APPEND)
+async def test_a_refused_truncation_keeps_buffered_writes(fs: FileSystem, meta: LocalMeta) -> None:
+    """The client normally discards data beyond the new size before the request, as only flags make the server refuse it."""
+    ino, fh = await create_file(fs, os.O_WRONLY | os.O_APPEND)
     await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
     assert await answer(fs.io.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
-    cut = AttrChanges(8, 0, 0, 0, 1, 0, 0, 0)
-    assert await refusal(fs.attributes.setattr(ino, cut, fh, USER)) == errno.EPERM
+    truncation = AttrChanges(8, 0, 0, 0, 1, 0, 0, 0)
+    assert await refusal(fs.attributes.setattr(ino, truncation, fh, USER)) == errno.EPERM
     await answer(fs.locks.flush(ino, fh, 0))
     assert meta.content(ino) == b"a line"
 
 
 @pytest.mark.parametrize(
-    ("flags", "how", "code"),
+    ("flags", "open_flags", "code"),
     [
         (IMMUTABLE_FL, os.O_RDONLY, 0),
         (IMMUTABLE_FL, os.O_WRONLY, errno.EPERM),
@@ -89,19 +89,21 @@ async def test_a_truncation_that_is_refused_forgets_nothing(fs: FileSystem, meta
         (NODUMP_FL, os.O_WRONLY | os.O_TRUNC, 0),
     ],
 )
-async def test_a_create_that_finds_the_file_there(fs: FileSystem, meta: LocalMeta, flags: int, how: int, code: int) -> None:
+async def test_create_of_an_existing_file_respects_its_inode_flags(
+    fs: FileSystem, meta: LocalMeta, flags: int, open_flags: int, code: int
+) -> None:
     """The kernel believed the name to be free and sends no open."""
     meta.populate(ROOT, [b"f"])
     meta.foreign(set_flags=pb.SetFlags(ino=meta.path(b"f").ino, flags=flags))
-    made = fs.io.create(ROOT, b"f", 0o644, 0, how | os.O_CREAT, SUPERUSER)
+    creating = fs.io.create(ROOT, b"f", 0o644, 0, open_flags | os.O_CREAT, SUPERUSER)
     if code:
-        assert await refusal(made) == code
+        assert await refusal(creating) == code
         assert not meta.holds
     else:
-        await made
+        await creating
 
 
-async def test_the_server_hears_how_a_file_is_opened(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_open_sends_the_access_mode_and_o_append_to_the_server(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"f"])
     ino = meta.path(b"f").ino
     for flags in (os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_SYNC | os.O_NONBLOCK):
@@ -109,6 +111,6 @@ async def test_the_server_hears_how_a_file_is_opened(fs: FileSystem, meta: Local
     assert [request.flags for request in meta.asked("open")] == [os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR]
 
 
-def test_a_file_without_flags_may_be_opened_anyhow() -> None:
+def test_a_file_without_flags_may_be_opened_for_truncation() -> None:
     attr = Attr(bytes(ATTR_BYTES))
     assert flags_allow(attr, os.O_WRONLY | os.O_TRUNC)

@@ -1,4 +1,4 @@
-"""Listings: complete, in order, paged, while the directory changes."""
+"""Directory listings are complete, ordered and paged, even while the directory changes."""
 
 from __future__ import annotations
 
@@ -20,33 +20,35 @@ from tests.kit.client.local_mount import USER, mount
 
 @pytest.mark.full
 @pytest.mark.parametrize("entries", [0, 1, 24, 25, 999, 1000, 1001, 2500])
-async def test_every_entry_once_in_order_with_attributes(fs: FileSystem, meta: LocalMeta, entries: int) -> None:
+async def test_a_listing_returns_every_entry_once_in_order_with_attributes(
+    fs: FileSystem, meta: LocalMeta, entries: int
+) -> None:
     expected = [b"n%d" % n for n in range(entries)]
     meta.populate(ROOT, expected)
-    found = await walk(fs, ROOT)
-    assert names(found) == [b".", b"..", *expected]
-    assert [item.cookie for item in found] == list(range(1, entries + 3))
-    assert all(item.attr.ino == item.ino for item in found[2:])
+    listing = await walk(fs, ROOT)
+    assert names(listing) == [b".", b"..", *expected]
+    assert [item.cookie for item in listing] == list(range(1, entries + 3))
+    assert all(item.attr.ino == item.ino for item in listing[2:])
     assert len(meta.sent) == meta.counts["readdir"] == max(1, -(-entries // 1000))
-    assert names(await walk(fs, ROOT, take=1000)) == names(found)  # now from the cache
+    assert names(await walk(fs, ROOT, take=1000)) == names(listing)  # now from the cache
     assert len(meta.sent) == max(1, -(-entries // 1000))
     if entries:
-        assert at_once(fs.names.lookup(ROOT, b"n0", USER)).ino == found[2].ino
+        assert at_once(fs.names.lookup(ROOT, b"n0", USER)).ino == listing[2].ino
 
 
-async def test_a_directory_we_filled_is_listed_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_locally_filled_directory_is_listed_from_the_cache(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     for n in range(100):
         await make(fs, top, b"f%d" % n)
     await fs.names.unlink(top, b"f50", USER)
     await fs.names.rename(top, b"f10", top, b"g", 0, USER)
-    found = await walk(fs, top)
-    assert sorted(names(found)[2:]) == sorted(meta.entries(top))
+    listing = await walk(fs, top)
+    assert sorted(names(listing)[2:]) == sorted(meta.entries(top))
     assert meta.counts["readdir"] == 0
-    assert names(await walk(fs, top)) == names(found)
+    assert names(await walk(fs, top)) == names(listing)
 
 
-async def test_a_name_whose_place_is_not_known_is_asked_for(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_listing_is_fetched_if_the_cookie_of_a_name_is_unknown(fs: FileSystem, meta: LocalMeta) -> None:
     """A rename within a directory keeps the cookie, and the answer does not repeat it."""
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))
@@ -59,7 +61,9 @@ async def test_a_name_whose_place_is_not_known_is_asked_for(fs: FileSystem, meta
 @pytest.mark.full
 @pytest.mark.parametrize("huge", [True, False])
 @pytest.mark.parametrize("page_entries", [50, 300])
-async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bool, page_entries: int) -> None:
+async def test_a_listing_skips_no_entry_while_listed_entries_are_removed(
+    meta: LocalMeta, huge: bool, page_entries: int
+) -> None:
     fs = mount(meta, huge_directory=200 if huge else 10**6, page_entries=page_entries)
     expected = [b"n%d" % n for n in range(1000)]
     meta.populate(ROOT, expected)
@@ -69,8 +73,8 @@ async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bo
             if item.cookie > 2:
                 await fs.names.unlink(ROOT, item.name, USER)
 
-    found = await walk(fs, ROOT, between=remove)
-    assert names(found)[2:] == expected
+    listing = await walk(fs, ROOT, between=remove)
+    assert names(listing)[2:] == expected
     assert not meta.entries(ROOT)
     assert names(await walk(fs, ROOT)) == [b".", b".."]
     assert meta.counts["readdir"] <= 3 * 1000 / page_entries + 3
@@ -80,24 +84,24 @@ async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bo
 @pytest.mark.parametrize("huge", [True, False])
 async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: LocalMeta, huge: bool) -> None:
     fs = mount(meta, huge_directory=100 if huge else 10**6, page_entries=60)
-    stay = [b"stay%d" % n for n in range(500)]
-    go = [b"go%d" % n for n in range(500)]
-    for pair in zip(stay, go, strict=True):
+    permanent = [b"stay%d" % n for n in range(500)]
+    temporary = [b"go%d" % n for n in range(500)]
+    for pair in zip(permanent, temporary, strict=True):
         meta.populate(ROOT, list(pair))
-    ours, theirs = iter(go[::2]), iter(reversed(go[1::2]))
-    made = iter(range(10**6))
+    ours, theirs = iter(temporary[::2]), iter(reversed(temporary[1::2]))
+    counter = iter(range(10**6))
 
     async def churn(items: list) -> None:
-        if next(made) > 100:
+        if next(counter) > 100:
             return  # a listing that grows as fast as it is read has no end
         await fs.names.unlink(ROOT, next(ours), USER)
         meta.foreign(unlink=pb.Unlink(parent=ROOT, name=next(theirs)))
-        await make(fs, ROOT, b"ours%d" % next(made))
-        meta.foreign(create=pb.Create(parent=ROOT, name=b"theirs%d" % next(made), mode=0o600))
+        await make(fs, ROOT, b"ours%d" % next(counter))
+        meta.foreign(create=pb.Create(parent=ROOT, name=b"theirs%d" % next(counter), mode=0o600))
 
-    found = names(await walk(fs, ROOT, take=20, between=churn))
-    assert [name for name in found if name.startswith(b"stay")] == stay
-    assert len(found) == len(set(found))
+    listing = names(await walk(fs, ROOT, take=20, between=churn))
+    assert [name for name in listing if name.startswith(b"stay")] == permanent
+    assert len(listing) == len(set(listing))
     after = names(await walk(fs, ROOT))
     assert sorted(after[2:]) == sorted(meta.entries(ROOT))
 
@@ -110,7 +114,7 @@ async def test_two_readers_of_one_listing_share_its_pages(fs: FileSystem, meta: 
     assert meta.counts["readdir"] == 3
 
 
-async def test_a_listing_goes_on_after_everything_was_forgotten(meta: LocalMeta) -> None:
+async def test_a_listing_continues_after_a_cache_reset(meta: LocalMeta) -> None:
     fs = mount(meta, page_entries=50)
     expected = [b"n%d" % n for n in range(400)]
     meta.populate(ROOT, expected)
@@ -123,13 +127,13 @@ async def test_a_listing_goes_on_after_everything_was_forgotten(meta: LocalMeta)
     assert names(await walk(fs, ROOT, between=forget))[2:] == expected
 
 
-async def test_a_cookie_from_long_ago_is_understood(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_readdir_resumes_from_a_cookie_on_an_unknown_handle(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(100)])
-    items = await answer(fs.listings.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle that another process has made
+    items = await answer(fs.listings.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle from a previous worker
     assert names(list(items))[0] == b"n48"
 
 
-async def test_listed_attributes_are_those_of_now(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_listing_never_returns_stale_attributes(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(50)])
     await walk(fs, ROOT)
     ino = meta.path(b"n7").ino
@@ -142,18 +146,18 @@ async def test_listed_attributes_are_those_of_now(fs: FileSystem, meta: LocalMet
 
 
 @pytest.mark.full
-async def test_attributes_that_are_missing_are_asked_for_together(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_listing_fetches_missing_attributes_in_batches(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(500)])
     await walk(fs, ROOT)
     for ino, _ in meta.entries(ROOT).values():
         meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
     before = len(meta.sent)
-    found = await walk(fs, ROOT)
-    assert all(item.attr.fields.mode & 0o777 == 0o600 for item in found[2:])
+    listing = await walk(fs, ROOT)
+    assert all(item.attr.fields.mode & 0o777 == 0o600 for item in listing[2:])
     assert len(meta.sent) <= before + 2
 
 
-async def test_parents_and_dots(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_dot_and_dotdot_are_listed_with_the_right_inodes(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     sub = (await fs.names.mkdir(top, b"e", 0o755, 0, USER)).ino
     assert [(item.name, item.ino) for item in await walk(fs, sub)] == [(b".", sub), (b"..", top)]
@@ -186,10 +190,10 @@ async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fet
 ) -> None:
     expected = [b"n%d" % n for n in range(100)]
     meta.populate(ROOT, expected)
-    found = await walk(fs, ROOT)
+    listing = await walk(fs, ROOT)
     fs.cache.attrs.clear()
     fh = fs.listings.opendir(ROOT, USER).fh
-    fetching = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fh, found[51].cookie, plus=True)))
+    fetching = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fh, listing[51].cookie, plus=True)))
     if cause == "a lost stream":
         fs.reset(LOST)
     else:
@@ -197,12 +201,12 @@ async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fet
     assert names(await fetching)[:3] == expected[50:53]
 
 
-async def test_a_page_is_not_taken_for_empty_when_many_own_changes_overtake_it(
+async def test_a_page_overtaken_by_many_local_changes_is_not_treated_as_empty(
     fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staleness, "MARKS_MAX", 3)
     meta.populate(ROOT, [b"old"])
-    reading = await _with_page_under_way(fs, meta)
+    reading = await _start_readdir(fs, meta)
     for n in range(4):
         await fs.names.mkdir(ROOT, b"new%d" % n, 0o755, 0, USER)
     meta.deliver()
@@ -212,11 +216,11 @@ async def test_a_page_is_not_taken_for_empty_when_many_own_changes_overtake_it(
 
 @pytest.mark.parametrize("first", ["the page", "the refusal"])
 @pytest.mark.parametrize("listed", [[b"kept"], [b"a", b"kept", b"z"]])
-async def test_a_listing_has_an_entry_whose_change_is_refused_meanwhile(
+async def test_a_listing_includes_an_entry_whose_concurrent_removal_fails(
     fs: FileSystem, meta: LocalMeta, listed: list[bytes], first: str
 ) -> None:
     meta.populate(ROOT, listed)
-    reading = await _with_page_under_way(fs, meta)
+    reading = await _start_readdir(fs, meta)
     meta.holding = True
     refused = asyncio.ensure_future(refusal(fs.names.rmdir(ROOT, b"kept", USER)))
     await asyncio.sleep(0)
@@ -228,8 +232,8 @@ async def test_a_listing_has_an_entry_whose_change_is_refused_meanwhile(
     assert names(await reading) == listed
 
 
-async def _with_page_under_way(fs: FileSystem, meta: LocalMeta) -> asyncio.Future[list]:
-    """One readdir of the root, after the dots. Its page arrives with `meta.deliver`."""
+async def _start_readdir(fs: FileSystem, meta: LocalMeta) -> asyncio.Future[list]:
+    """Start a readdir of the root after `.` and `..`. Its reply is held back until `meta.deliver` is called."""
     meta.holding = True
     reading = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 2, plus=True)))
     for _ in ("the reader", "its page"):  # each is a task

@@ -1,4 +1,4 @@
-"""Locks of a mount against a metadata service in memory: what is asked, what is not, and what losses do."""
+"""File locks of a mount against an in-memory service: which requests are sent, and the effect of a lost stream or session."""
 
 from __future__ import annotations
 
@@ -47,17 +47,21 @@ class Mount:
             await waiting
 
     def unlocked(self) -> list[tuple[int, int, int, int]]:
-        return [(one.owner, one.kind, one.first, one.last) for one in self.meta.asked("set_lock") if one.type == F_UNLCK]
+        return [
+            (request.owner, request.kind, request.first, request.last)
+            for request in self.meta.asked("set_lock")
+            if request.type == F_UNLCK
+        ]
 
-    def theirs(self, type: int, *, told: bool = True) -> None:
-        """Another mount takes the lock, or gives it up."""
+    def set_remote_lock(self, type: int, *, told: bool = True) -> None:
+        """Acquire or release the lock as another mount."""
         lock = pb.SetLock(ino=self.ino, owner=1, type=type, last=LAST)
         self.meta.foreign(set_lock=lock, told=told)
 
-    async def waiting(self, fh: int, lock: LockRange = WRITE) -> asyncio.Task[None]:
-        """A SetLock that is queued, behind that of another mount if nothing else is in its way."""
+    async def start_waiter(self, fh: int, lock: LockRange = WRITE) -> asyncio.Task[None]:
+        """Start a lock request that blocks. If this mount has not locked anything yet, another mount takes the lock first."""
         if not self.meta.asked("set_lock"):
-            self.theirs(F_WRLCK)
+            self.set_remote_lock(F_WRLCK)
         task = asyncio.ensure_future(self.set(fh, lock, wait=True))
         for _ in range(5):
             await asyncio.sleep(0)
@@ -70,7 +74,7 @@ async def mount() -> Mount:
     return Mount()
 
 
-async def test_closing_a_file_that_is_not_locked_asks_nobody(mount: Mount) -> None:
+async def test_closing_a_handle_without_locks_sends_no_request(mount: Mount) -> None:
     fh, other = await mount.open(), await mount.open()
     await mount.set(other, WRITE._replace(owner=8))
     before = len(mount.meta.sent)
@@ -79,14 +83,14 @@ async def test_closing_a_file_that_is_not_locked_asks_nobody(mount: Mount) -> No
     assert len(mount.meta.sent) == before
 
 
-async def test_giving_up_what_is_not_held_asks_nobody(mount: Mount) -> None:
+async def test_unlocking_an_unheld_lock_sends_no_request(mount: Mount) -> None:
     fh = await mount.open()
     before = len(mount.meta.sent)
     assert mount.fs.locks.setlk(mount.ino, fh, UNLOCK, wait=False) is None
     assert len(mount.meta.sent) == before
 
 
-async def test_a_close_gives_up_the_record_locks_of_its_owner_alone(mount: Mount) -> None:
+async def test_close_releases_only_the_record_locks_of_its_owner(mount: Mount) -> None:
     fh = await mount.open()
     for lock in (READ, READ._replace(owner=8), FLOCK._replace(owner=9)):
         await mount.set(fh, lock)
@@ -96,7 +100,7 @@ async def test_a_close_gives_up_the_record_locks_of_its_owner_alone(mount: Mount
     assert mount.unlocked() == [(7, 0, 0, LAST)], "once is enough"
 
 
-async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount: Mount) -> None:
+async def test_the_last_close_releases_the_locks_taken_through_the_handle(mount: Mount) -> None:
     fh, other = await mount.open(), await mount.open()
     await mount.set(fh, FLOCK._replace(type=0))
     await mount.set(fh, WRITE._replace(owner=8))
@@ -111,20 +115,20 @@ async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount:
     assert mount.meta.holds[mount.ino] == 0
 
 
-@pytest.mark.parametrize("how", ["unlock", "flush", "downgrade"])
-async def test_what_was_written_is_stored_before_a_lock_is_given_up(mount: Mount, how: str) -> None:
+@pytest.mark.parametrize("release_by", ["unlock", "flush", "downgrade"])
+async def test_writes_are_committed_before_a_lock_is_released(mount: Mount, release_by: str) -> None:
     fh = await mount.open()
     await mount.set(fh, WRITE)
     mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
-    if how == "flush":
+    if release_by == "flush":
         await mount.flush(fh)
     else:
-        await mount.set(fh, UNLOCK if how == "unlock" else WRITE._replace(type=0))
+        await mount.set(fh, UNLOCK if release_by == "unlock" else WRITE._replace(type=0))
     assert [request.WhichOneof("op") for request in mount.meta.sent[1:]] == ["set_lock", "commit_slices", "set_lock"]
-    assert mount.meta.asked("set_lock")[-1].type == (0 if how == "downgrade" else F_UNLCK)
+    assert mount.meta.asked("set_lock")[-1].type == (0 if release_by == "downgrade" else F_UNLCK)
 
 
-async def test_a_lock_is_given_up_also_when_the_data_cannot_be_stored(mount: Mount) -> None:
+async def test_a_lock_is_released_even_if_the_commit_fails(mount: Mount) -> None:
     fh = await mount.open()
     await mount.set(fh, WRITE)
     mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
@@ -134,8 +138,8 @@ async def test_a_lock_is_given_up_also_when_the_data_cannot_be_stored(mount: Mou
     assert mount.unlocked() == [(7, 0, 0, LAST)]
 
 
-async def test_whoever_gets_a_lock_sees_what_others_wrote_before(mount: Mount) -> None:
-    """Also when the notification has not come: the answer that grants says how the file is."""
+async def test_acquiring_a_lock_makes_earlier_remote_writes_visible(mount: Mount) -> None:
+    """This needs no notification, because the reply that grants the lock carries the file's attributes."""
     fh = await mount.open()
     mount.meta.foreign_write(mount.ino, b"theirs", told=False)
     await mount.set(fh, WRITE)
@@ -146,55 +150,55 @@ async def test_whoever_gets_a_lock_sees_what_others_wrote_before(mount: Mount) -
     assert mount.kernel.inodes == [], "nothing has changed since"
 
 
-async def test_a_wait_ends_with_the_push_and_then_the_file_is_asked_for(mount: Mount) -> None:
+async def test_a_lock_waiter_sees_remote_writes_after_the_grant(mount: Mount) -> None:
     fh = await mount.open()
-    task = await mount.waiting(fh)
+    task = await mount.start_waiter(fh)
     mount.meta.foreign_write(mount.ino, b"theirs", told=False)
-    mount.theirs(F_UNLCK)
+    mount.set_remote_lock(F_UNLCK)
     await task
     assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
 
 
-async def test_a_push_before_the_answer_counts(mount: Mount) -> None:
+async def test_a_lock_grant_that_arrives_before_the_reply_wakes_the_waiter(mount: Mount) -> None:
     fh = await mount.open()
-    mount.theirs(F_WRLCK)
+    mount.set_remote_lock(F_WRLCK)
     mount.meta.holding = True
     task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
     await asyncio.sleep(0)
-    mount.theirs(F_UNLCK)
+    mount.set_remote_lock(F_UNLCK)
     mount.meta.holding = False
     mount.meta.deliver()
     await task
 
 
 @pytest.mark.parametrize("answered", [True, False])
-async def test_after_a_lost_stream_each_wait_is_asked_for(mount: Mount, answered: bool) -> None:
+async def test_a_lock_grant_missed_while_disconnected_is_found_on_reconnect(mount: Mount, answered: bool) -> None:
     fh = await mount.open()
-    mount.theirs(F_WRLCK)
+    mount.set_remote_lock(F_WRLCK)
     mount.meta.holding = not answered
     task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
     for _ in range(5):
         await asyncio.sleep(0)
-    mount.theirs(F_UNLCK, told=False)
+    mount.set_remote_lock(F_UNLCK, told=False)
     mount.meta.reset("reconnected")
     mount.meta.holding = False
     mount.meta.deliver()
     await asyncio.wait_for(task, 60)
 
 
-async def test_a_wait_that_lasts_goes_on_after_a_lost_stream(mount: Mount) -> None:
+async def test_a_blocked_lock_request_keeps_waiting_after_a_reconnect(mount: Mount) -> None:
     fh = await mount.open()
-    task = await mount.waiting(fh)
+    task = await mount.start_waiter(fh)
     mount.meta.reset("reconnected")
     await mount.fs.cache.settled()
     assert not task.done()
-    mount.theirs(F_UNLCK)
+    mount.set_remote_lock(F_UNLCK)
     await task
 
 
-async def test_an_interrupted_wait_is_given_up(mount: Mount) -> None:
+async def test_an_interrupted_lock_request_is_cancelled(mount: Mount) -> None:
     fh = await mount.open()
-    task = await mount.waiting(fh)
+    task = await mount.start_waiter(fh)
     task.cancel()
     with pytest.raises(FsError, match="EINTR"):
         await task
@@ -202,17 +206,17 @@ async def test_an_interrupted_wait_is_given_up(mount: Mount) -> None:
     assert mount.fs.locks.flush(mount.ino, fh, 7) is None, "nothing is held"
 
 
-async def test_an_interrupt_that_comes_after_the_grant_leaves_the_lock(mount: Mount) -> None:
+async def test_an_interrupt_after_the_grant_keeps_the_lock(mount: Mount) -> None:
     fh = await mount.open()
-    task = await mount.waiting(fh)
-    mount.theirs(F_UNLCK, told=False)
+    task = await mount.start_waiter(fh)
+    mount.set_remote_lock(F_UNLCK, told=False)
     task.cancel()
     await task
     await mount.flush(fh)
     assert mount.unlocked() == [(7, 0, 0, LAST)]
 
 
-async def test_an_interrupted_request_that_was_refused_says_why(mount: Mount) -> None:
+async def test_an_interrupted_lock_request_that_was_refused_returns_the_server_error(mount: Mount) -> None:
     fh = await mount.open()
     mount.meta.holding = True
     mount.meta.failures["set_lock"] = errno.EDEADLK
@@ -226,10 +230,10 @@ async def test_an_interrupted_request_that_was_refused_says_why(mount: Mount) ->
     assert refused.value.errno == errno.EDEADLK
 
 
-async def test_a_session_that_ends_takes_locks_and_waits_along(mount: Mount) -> None:
+async def test_session_expiry_fails_lock_holders_and_waiters_with_eio(mount: Mount) -> None:
     fh, waiter = await mount.open(), await mount.open()
     await mount.set(fh, WRITE)
-    task = await mount.waiting(waiter, WRITE._replace(owner=8))
+    task = await mount.start_waiter(waiter, WRITE._replace(owner=8))
     mount.meta.reset("expired")
     with pytest.raises(FsError, match="EIO"):
         await task
@@ -243,7 +247,7 @@ async def test_a_session_that_ends_takes_locks_and_waits_along(mount: Mount) -> 
     assert mount.fs.io.write(mount.ino, waiter, 0, memoryview(b"fine"), False) == 4
 
 
-async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
+async def test_close_clears_the_record_of_lost_locks(mount: Mount) -> None:
     fh = await mount.open()
     await mount.set(fh, WRITE)
     await mount.set(fh, FLOCK)
@@ -257,36 +261,36 @@ async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
     await mount.set(fresh, FLOCK)
 
 
-async def test_closing_another_handle_leaves_a_wait_alone(mount: Mount) -> None:
+async def test_closing_another_handle_does_not_cancel_a_lock_request(mount: Mount) -> None:
     fh, other = await mount.open(), await mount.open()
-    task = await mount.waiting(fh)
+    task = await mount.start_waiter(fh)
     await mount.flush(other)
-    mount.theirs(F_UNLCK)
+    mount.set_remote_lock(F_UNLCK)
     await task
     assert mount.unlocked() == [], "the lock was given back"
 
 
-async def test_a_lock_that_is_granted_after_the_close_is_given_back(mount: Mount) -> None:
+async def test_a_lock_granted_after_close_is_released(mount: Mount) -> None:
     fh = await mount.open()
-    task = await mount.waiting(fh)
+    task = await mount.start_waiter(fh)
     await mount.flush(fh)
-    mount.theirs(F_UNLCK)
+    mount.set_remote_lock(F_UNLCK)
     with pytest.raises(FsError, match="EINTR"):
         await task
     assert len(mount.unlocked()) == 1
 
 
 async def test_a_lock_does_not_wait_for_an_invalidation_that_another_volume_holds_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While one Raft group was down, every lock in the mount's other volumes waited for it."""
+    """Regression: while one Raft group was down, every lock in the mount's other volumes waited for it."""
     mount, loop = Mount(), asyncio.get_running_loop()
     other = mount.meta.path(b"g").ino
     await mount.fs.io.open(other, os.O_RDONLY, USER)
-    asked, cleared = loop.create_future(), loop.create_future()
+    awaited_inodes, cleared = loop.create_future(), loop.create_future()
     monkeypatch.setattr(mount.kernel, "settled", loop.create_future)
     fh = await mount.open()
-    monkeypatch.setattr(mount.kernel, "cleared", lambda inodes: asked.set_result(set(inodes)) or cleared)
+    monkeypatch.setattr(mount.kernel, "cleared", lambda inodes: awaited_inodes.set_result(set(inodes)) or cleared)
     locking = asyncio.ensure_future(mount.set(fh, FLOCK))
-    assert await asyncio.wait_for(asked, 30) == {mount.ino, other}
+    assert await asyncio.wait_for(awaited_inodes, 30) == {mount.ino, other}
     assert not locking.done()
     cleared.set_result(None)
     await locking

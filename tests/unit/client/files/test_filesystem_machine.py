@@ -1,4 +1,4 @@
-"""Any order of own calls, other clients' changes, answers and resets: afterwards the mount's caches are correct."""
+"""A mount's caches are correct after any interleaving of local calls, remote changes, replies and resets."""
 
 from __future__ import annotations
 
@@ -49,19 +49,22 @@ class Run:
 
     async def prepare(self) -> None:
         for number in range(1, DIRS + 1):
-            made = await self.fs.names.mkdir(ROOT, b"dir%d" % number, 0o755, 0, USER)
-            assert made.ino == ROOT + number
+            directory = await self.fs.names.mkdir(ROOT, b"dir%d" % number, 0o755, 0, USER)
+            assert directory.ino == ROOT + number
         self.meta.populate(ROOT, NAMES[:4])
         if len(self.meta.router.state.directories):
-            for one in NAMES[1:5]:
-                await self.create(ROOT + 1, one)
+            for entry_name in NAMES[1:5]:
+                await self.create(ROOT + 1, entry_name)
         else:
             self.meta.populate(ROOT + 1, NAMES[1:5])
             self.meta.reset("lost")
         self.meta.holding = True
 
     def start(self, coroutine, *places: tuple[int, bytes]) -> None:
-        """A call of ours. The kernel lets only one change of a name be under way (it locks the directory)."""
+        """Start a local call that changes the names in `places`.
+
+        The kernel locks the directory, so it allows only one change of a name at a time.
+        """
         self.busy |= set(places)
 
         async def run() -> None:
@@ -75,15 +78,15 @@ class Run:
         self.calls.append(asyncio.ensure_future(run()))
 
     def ino_of(self, parent: int, name: bytes) -> int:
-        found = self.meta.entries(parent).get(name)
-        return found[0] if found else 10**9
+        entry = self.meta.entries(parent).get(name)
+        return entry[0] if entry else 10**9
 
     def do(self, action: str, *args) -> None:
         places = [(self.dir(args[i]), args[i + 1]) for i in range(0, len(args) - 1, 2)]
         if places and not action.startswith(("their", "lookup", "getattr")) and self.busy & set(places):
             return
         if action.startswith("their"):
-            self.theirs(action, places)
+            self.do_remote(action, places)
         elif action == "answer":
             if self.meta.held:
                 self.meta.deliver(args[0] % len(self.meta.held))
@@ -92,13 +95,13 @@ class Run:
         elif action == "list":
             self.start(lambda: walk(self.fs, self.dir(args[0]), take=2))
         elif action != "turn":
-            self.ours(action, places)
+            self.do_local(action, places)
 
-    def ours(self, action: str, places: list[tuple[int, bytes]]) -> None:
-        fs, (parent, one) = self.fs, places[0]
-        ino = self.ino_of(parent, one)
+    def do_local(self, action: str, places: list[tuple[int, bytes]]) -> None:
+        fs, (parent, entry_name) = self.fs, places[0]
+        ino = self.ino_of(parent, entry_name)
         if action == "lookup":
-            self.start(lambda: fs.names.lookup(parent, one, USER))
+            self.start(lambda: fs.names.lookup(parent, entry_name, USER))
         elif action == "getattr":
             self.start(lambda: fs.attributes.getattr(ino, None))
         elif action == "chmod":
@@ -108,33 +111,33 @@ class Run:
                 )
             )
         elif action == "create":
-            self.start(lambda: self.create(parent, one), *places)
+            self.start(lambda: self.create(parent, entry_name), *places)
         elif action == "mkdir":
-            self.start(lambda: fs.names.mkdir(parent, one, 0o755, 0, USER), *places)
+            self.start(lambda: fs.names.mkdir(parent, entry_name, 0o755, 0, USER), *places)
         elif action == "link":
             self.start(lambda: fs.names.link(ino, *places[1], USER), places[1])
         elif action == "rename":
             if ino != self.ino_of(*places[1]):
                 self.start(lambda: fs.names.rename(*places[0], *places[1], 0, USER), *places)
         else:
-            self.start(lambda: getattr(fs.names, action)(parent, one, USER), *places)
+            self.start(lambda: getattr(fs.names, action)(parent, entry_name, USER), *places)
 
-    async def create(self, parent: int, one: bytes) -> None:
-        attr, opened = await self.fs.io.create(parent, one, 0o644, 0, os.O_RDWR, USER._replace(uid=0))
+    async def create(self, parent: int, entry_name: bytes) -> None:
+        attr, opened = await self.fs.io.create(parent, entry_name, 0o644, 0, os.O_RDWR, USER._replace(uid=0))
         self.fs.locks.release(attr.ino, opened.fh)
 
-    def theirs(self, action: str, places: list[tuple[int, bytes]]) -> None:
-        (parent, one) = places[0]
-        ino = self.ino_of(parent, one)
+    def do_remote(self, action: str, places: list[tuple[int, bytes]]) -> None:
+        (parent, entry_name) = places[0]
+        ino = self.ino_of(parent, entry_name)
         requests = {
-            "their create": {"create": pb.Create(parent=parent, name=one, mode=0o644, exclusive=True)},
-            "their unlink": {"unlink": pb.Unlink(parent=parent, name=one)},
+            "their create": {"create": pb.Create(parent=parent, name=entry_name, mode=0o644, exclusive=True)},
+            "their unlink": {"unlink": pb.Unlink(parent=parent, name=entry_name)},
             "their chmod": {"setattr": pb.SetAttr(ino=ino, valid=1, mode=self.meta.store.index_applied & 0o777)},
-            "their rename": {"rename": pb.Rename(parent=parent, name=one, parent2=places[-1][0], name2=places[-1][1])},
+            "their rename": {"rename": pb.Rename(parent=parent, name=entry_name, parent2=places[-1][0], name2=places[-1][1])},
         }
         if action == "their rename" and ino == self.ino_of(*places[1]):
             return
-        self.meta.router.journal.batcher.seal()  # a recall would wait for that
+        self.meta.router.journal.batcher.seal()  # a recall would wait for the batch to be sent
         with contextlib.suppress(FsError):
             self.meta.foreign(**requests[action])
 
@@ -147,25 +150,27 @@ class Run:
         await self.fs.cache.settled()
 
     async def check(self) -> None:
-        """Lookups, listings and attributes, from the caches as far as they know, against the truth."""
+        """Compare the mount's lookups, listings and attributes, cached or not, with the server's state."""
         fs, meta = self.fs, self.meta
         for parent in range(ROOT, ROOT + DIRS + 1):
             truth = meta.entries(parent)
-            for one in NAMES:
-                found = await answer(fs.names.lookup(parent, one, USER))
-                assert (found and found.ino) == (truth[one][0] if one in truth else None), (parent, one)
-                if found is not None:
-                    assert seen(found.raw) == seen(meta.attr(found.ino))
+            for entry_name in NAMES:
+                attr = await answer(fs.names.lookup(parent, entry_name, USER))
+                assert (attr and attr.ino) == (truth[entry_name][0] if entry_name in truth else None), (parent, entry_name)
+                if attr is not None:
+                    assert without_versions(attr.raw) == without_versions(meta.attr(attr.ino))
             listed = await walk(fs, parent, take=2)
-            assert [item.name for item in listed[2:]] == sorted(truth, key=lambda one: truth[one][1])
+            assert [item.name for item in listed[2:]] == sorted(truth, key=lambda entry_name: truth[entry_name][1])
             assert [item.cookie for item in listed[2:]] == sorted(cookie for _, cookie in truth.values())
             for item in listed[2:]:
-                assert item.attr is None or seen(item.attr.raw) == seen(meta.attr(item.ino))
-            assert seen((await answer(fs.attributes.getattr(parent, None))).raw) == seen(meta.attr(parent))
+                assert item.attr is None or without_versions(item.attr.raw) == without_versions(meta.attr(item.ino))
+            assert without_versions((await answer(fs.attributes.getattr(parent, None))).raw) == without_versions(
+                meta.attr(parent)
+            )
         assert not meta.holds
 
 
-def seen(raw: bytes) -> bytes:
+def without_versions(raw: bytes) -> bytes:
     """Attributes without the versions, which differ in leased directories."""
     return raw[:104] + raw[120:]
 
@@ -175,16 +180,16 @@ def seen(raw: bytes) -> bytes:
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("huge", [10**6, 3])
 @pytest.mark.budget(full_s=12)
-def test_what_is_believed_is_true(huge: int, leases: bool, budget: Budget) -> None:
+def test_caches_match_the_server_after_any_interleaving(huge: int, leases: bool, budget: Budget) -> None:
     async def run(steps: list[tuple]) -> None:
-        one = Run(huge, leases)
-        await one.prepare()
+        scenario = Run(huge, leases)
+        await scenario.prepare()
         for action in steps:
-            one.do(*action)
+            scenario.do(*action)
             for _ in range(4):
                 await asyncio.sleep(0)
-        await one.finish()
-        await one.check()
+        await scenario.finish()
+        await scenario.check()
 
     @given(steps=st.lists(step, max_size=40))
     @settings(max_examples=30)

@@ -1,4 +1,4 @@
-"""Names: what a lookup and a change cost, and what the caches say afterwards."""
+"""Operations on names: how many requests lookups and changes send, and what is cached afterwards."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 
 
-async def test_create_in_a_directory_of_ours_is_one_change_and_nothing_else(fs: FileSystem, meta: LocalMeta) -> None:
-    made = await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)
+async def test_a_create_in_a_locally_created_directory_sends_one_request(fs: FileSystem, meta: LocalMeta) -> None:
+    directory = await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)
     before = meta.changes, meta.reads
     for n in range(10):
         name = b"f%d" % n
-        assert at_once(fs.names.lookup(made.ino, name, USER)) is None
-        ino = await make(fs, made.ino, name)
-        assert at_once(fs.names.lookup(made.ino, name, USER)).ino == ino
-        assert at_once(fs.attributes.getattr(made.ino, None)).fields.version >> 20 == meta.inode(made.ino).version
+        assert at_once(fs.names.lookup(directory.ino, name, USER)) is None
+        ino = await make(fs, directory.ino, name)
+        assert at_once(fs.names.lookup(directory.ino, name, USER)).ino == ino
+        assert at_once(fs.attributes.getattr(directory.ino, None)).fields.version >> 20 == meta.inode(directory.ino).version
         with pytest.raises(FsError, match="ENODATA"):
             fs.attributes.getxattr(ino, b"security.capability", USER)
     assert (meta.changes, meta.reads) == (before[0] + 10, before[1])
     assert not meta.holds
 
 
-async def test_what_goes_to_the_trash_leaves_the_caches() -> None:
+async def test_trashed_inodes_are_dropped_from_the_caches() -> None:
     fs = mount(LocalMeta('{"trash_days": 1}'))
     directory = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     link = (await fs.names.symlink(directory, b"link", b"target", USER)).ino
@@ -62,7 +62,7 @@ async def test_unlink_rename_and_rmdir_cost_one_change_each(fs: FileSystem, meta
     assert meta.reads == reads
 
 
-async def test_a_second_name_is_the_same_inode(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_hard_links_share_their_cached_attributes(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"a")
     attr = await fs.names.link(ino, top, b"b", USER)
@@ -72,7 +72,7 @@ async def test_a_second_name_is_the_same_inode(fs: FileSystem, meta: LocalMeta) 
     assert at_once(fs.names.lookup(top, b"b", USER)).fields.nlink == 1
 
 
-async def test_exchange_swaps_the_meanings(fs: FileSystem) -> None:
+async def test_rename_exchange_swaps_the_cached_entries(fs: FileSystem) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     a, b = await make(fs, top, b"a"), await make(fs, top, b"b")
     await fs.names.rename(top, b"a", top, b"b", 2, USER)
@@ -80,7 +80,7 @@ async def test_exchange_swaps_the_meanings(fs: FileSystem) -> None:
     assert at_once(fs.names.lookup(top, b"b", USER)).ino == a
 
 
-async def test_rename_between_two_names_of_a_file_is_asked_again(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_rename_between_hard_links_of_one_file_keeps_both_names(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"a")
     await fs.names.link(ino, top, b"b", USER)
@@ -89,7 +89,7 @@ async def test_rename_between_two_names_of_a_file_is_asked_again(fs: FileSystem,
     assert (await lookup(fs, top, b"b")).ino == ino
 
 
-async def test_a_refused_change_casts_doubt_on_its_names(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_refused_change_invalidates_its_cached_names(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     meta.populate(top, [b"sneaked-in"])  # the notification has not come yet
     with pytest.raises(FsError, match="EEXIST"):
@@ -97,14 +97,14 @@ async def test_a_refused_change_casts_doubt_on_its_names(fs: FileSystem, meta: L
     assert (await lookup(fs, top, b"sneaked-in")) is not None
 
 
-async def test_names_that_are_too_long_are_refused_whatever_is_known(fs: FileSystem) -> None:
+async def test_an_overlong_name_is_refused_whether_or_not_its_directory_is_cached(fs: FileSystem) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     for parent in (ROOT, top):
         with pytest.raises(FsError, match="ENAMETOOLONG"):
             fs.names.lookup(parent, b"n" * 256, USER)
 
 
-async def test_a_missing_name_is_asked_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_negative_lookup_is_cached_until_the_name_is_created(fs: FileSystem, meta: LocalMeta) -> None:
     assert await lookup(fs, ROOT, b"nothing") is None
     assert at_once(fs.names.lookup(ROOT, b"nothing", USER)) is None
     meta.foreign(create=pb.Create(parent=ROOT, name=b"nothing", mode=0o600))
@@ -123,7 +123,7 @@ async def test_stat_of_a_thousand_names_costs_a_few_lookups_and_pages(fs: FileSy
     assert at_once(fs.names.lookup(top, b"no such name", USER)) is None
 
 
-async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None:
+async def test_directory_prefetch_stops_when_the_lookups_stop(meta: LocalMeta) -> None:
     fs = mount(meta, page_entries=10)
     meta.populate(ROOT, [b"n%03d" % n for n in range(500)])
     for n in range(3):
@@ -134,8 +134,8 @@ async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None
 
 
 @pytest.mark.full
-async def test_a_huge_directory_still_creates_without_looking(meta: LocalMeta) -> None:
-    """Names are not kept any more, but what does not exist is still known."""
+async def test_creates_in_a_huge_directory_need_almost_no_lookup_requests(meta: LocalMeta) -> None:
+    """The cache no longer stores all names, but its filter can still tell that a name does not exist."""
     fs = mount(meta, huge_directory=100)
     top = (await fs.names.mkdir(ROOT, b"x", 0o755, 0, USER)).ino
     reads = meta.reads
@@ -150,7 +150,7 @@ async def test_a_huge_directory_still_creates_without_looking(meta: LocalMeta) -
     assert (await lookup(fs, top, b"theirs")) is not None
 
 
-async def test_symlink_targets_are_asked_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_symlink_targets_are_cached(fs: FileSystem, meta: LocalMeta) -> None:
     ino = (await fs.names.symlink(ROOT, b"l", b"a/b", USER)).ino
     assert at_once(fs.names.readlink(ino)) == b"a/b"
     meta.reset("lost")
@@ -177,7 +177,7 @@ async def test_create_that_finds_a_file_checks_its_permissions_and_truncates(fs:
     assert not meta.holds
 
 
-async def test_a_strong_mount_asks_whatever_it_knows(meta: LocalMeta) -> None:
+async def test_a_strong_mount_bypasses_its_caches(meta: LocalMeta) -> None:
     fs = mount(meta, strong=True)
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"f")
@@ -190,7 +190,7 @@ async def test_a_strong_mount_asks_whatever_it_knows(meta: LocalMeta) -> None:
     assert b"new" in [item.name for item in await answer(fs.listings.readdir(top, opened.fh, 0, plus=True))]
 
 
-async def test_a_strong_mount_asks_for_the_names_of_extended_attributes_and_for_flags(meta: LocalMeta) -> None:
+async def test_a_strong_mount_does_not_cache_xattr_names_or_flags(meta: LocalMeta) -> None:
     fs = mount(meta, strong=True)
     ino = await make(fs, ROOT, b"f")
     meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.a", value=b"1"), told=False)

@@ -1,4 +1,4 @@
-"""The mount repeats the kernel's check of the owner, and the service compares the owner that the mount has seen."""
+"""The mount repeats the kernel's ownership check, and the service verifies that the owner has not changed since."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, Kernel, mount
 
 ME, OTHER, MY_GROUP = USER.uid, 3000, 50
-#: Above the largest process number of Linux, so that /proc has nothing else to say about it.
+#: The pid is above Linux's maximum, so /proc has no real entry for it.
 CALLER = Caller(ME, ME, 1 << 23)
 OPEN_ACL = acl.encode(tuple(acl.AclEntry(tag, 7) for tag in (acl.USER_OBJ, acl.GROUP_OBJ, acl.OTHER)))
 
@@ -45,15 +45,15 @@ def status(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 async def fs(meta: LocalMeta) -> FileSystem:
     """A mount that has cached the caller's file `f`."""
     meta.populate(ROOT, [b"f"])
-    give(meta, ME, ME, 0o755)
+    set_owner_and_mode(meta, ME, ME, 0o755)
     fs = mount(meta, acl=True)
     fs.attach_kernel(Kernel())
     await answer(fs.names.lookup(ROOT, b"f", CALLER))
     return fs
 
 
-def give(meta: LocalMeta, uid: int, gid: int, mode: int, *, told: bool = True) -> None:
-    """Another mount changes the file."""
+def set_owner_and_mode(meta: LocalMeta, uid: int, gid: int, mode: int, *, told: bool = True) -> None:
+    """Change the owner, group and mode of the file `f` as another mount would."""
     ino = meta.path(b"f").ino
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_UID | FATTR_GID, uid=uid, gid=gid), told=told)
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=mode), told=told)
@@ -70,28 +70,28 @@ def enter_namespace(monkeypatch: pytest.MonkeyPatch, status: dict[str, str], uid
 
 
 @pytest.mark.parametrize("valid", [FATTR_MODE, FATTR_UID, FATTR_GID, FATTR_MTIME, FATTR_MTIME_NOW])
-async def test_an_owner_in_a_user_namespace_wins_no_race_with_a_chown(
+async def test_setattr_in_a_user_namespace_fails_after_an_unseen_remote_chown(
     fs: FileSystem, meta: LocalMeta, status: dict[str, str], monkeypatch: pytest.MonkeyPatch, valid: int
 ) -> None:
     enter_namespace(monkeypatch, status, {ME, ME + 1}, {ME, MY_GROUP})
-    give(meta, OTHER, OTHER, 0o700, told=False)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o700, told=False)
     before = meta.path(b"f")
     assert await refusal(change(fs, meta, valid, 0o6777, uid=ME + 1)) == errno.EPERM
     assert meta.path(b"f") == before
 
 
 @pytest.mark.parametrize("removes", [False, True])
-async def test_a_change_of_an_acl_wins_no_race_with_a_chown(fs: FileSystem, meta: LocalMeta, removes: bool) -> None:
+async def test_an_acl_change_fails_after_an_unseen_remote_chown(fs: FileSystem, meta: LocalMeta, removes: bool) -> None:
     ino, calls = meta.path(b"f").ino, fs.attributes
     await calls.setxattr(ino, acl.ACCESS, OPEN_ACL, 0, CALLER)
-    give(meta, OTHER, OTHER, 0o700, told=False)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o700, told=False)
     call = calls.removexattr(ino, acl.ACCESS, CALLER) if removes else calls.setxattr(ino, acl.ACCESS, OPEN_ACL, 0, CALLER)
     assert await refusal(call) == errno.EPERM
 
 
 @pytest.mark.parametrize(("gid", "mode"), [(OTHER, 0o755), (MY_GROUP, 0o2755)])
 async def test_a_chmod_that_races_with_a_chgrp_is_checked_again(fs: FileSystem, meta: LocalMeta, gid: int, mode: int) -> None:
-    give(meta, ME, gid, 0o700, told=False)
+    set_owner_and_mode(meta, ME, gid, 0o700, told=False)
     await change(fs, meta, FATTR_MODE, 0o2755)
     assert meta.path(b"f").mode & 0o7777 == mode
 
@@ -101,7 +101,7 @@ async def test_chown_and_setgid_need_a_namespace_that_maps_the_group_too(
     fs: FileSystem, meta: LocalMeta, status: dict[str, str], monkeypatch: pytest.MonkeyPatch, maps_group: bool
 ) -> None:
     enter_namespace(monkeypatch, status, {ME, OTHER}, {ME, OTHER} if maps_group else {ME})
-    give(meta, OTHER, OTHER, 0o700)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o700)
     await change(fs, meta, FATTR_MODE, 0o2755)
     assert meta.path(b"f").mode & 0o7777 == (0o2755 if maps_group else 0o755)
     if maps_group:
@@ -112,7 +112,7 @@ async def test_chown_and_setgid_need_a_namespace_that_maps_the_group_too(
 
 async def test_a_writer_may_touch_a_file_and_clear_its_set_id_bits(fs: FileSystem, meta: LocalMeta) -> None:
     """Without KILLPRIV_V2, the kernel sends this chmod before a write."""
-    give(meta, OTHER, OTHER, 0o6777)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o6777)
     await change(fs, meta, FATTR_ATIME_NOW | FATTR_MTIME_NOW)
     await answer(fs.io.open(meta.path(b"f").ino, os.O_RDONLY, CALLER))
     assert await refusal(change(fs, meta, FATTR_MODE, 0o777)) == errno.EPERM
@@ -122,7 +122,7 @@ async def test_a_writer_may_touch_a_file_and_clear_its_set_id_bits(fs: FileSyste
     assert meta.path(b"f").mode & 0o7777 == 0o777
 
 
-async def test_an_owner_needs_one_request_and_no_look_at_the_process(
+async def test_setattr_by_the_owner_sends_one_request_and_does_not_read_proc(
     fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(permission, "_status_of", lambda pid: pytest.fail("/proc was read"))
@@ -133,12 +133,12 @@ async def test_an_owner_needs_one_request_and_no_look_at_the_process(
 
 
 @pytest.mark.parametrize(("gid", "mode"), [(OTHER, 0o755), (ME, 0o2755)])
-async def test_a_caller_in_a_pod_makes_no_setgid_program_for_another_group(
+async def test_a_caller_in_a_pod_cannot_set_setgid_on_a_file_of_another_group(
     fs: FileSystem, meta: LocalMeta, status: dict[str, str], gid: int, mode: int
 ) -> None:
-    """The mount cannot see its groups, and the kernel may have checked a group that the file no longer has."""
+    """The mount cannot see the caller's groups, and the kernel may have checked a group that the file no longer has."""
     status.clear()
-    give(meta, ME, gid, 0o700)
+    set_owner_and_mode(meta, ME, gid, 0o700)
     await change(fs, meta, FATTR_MODE, 0o2755)
     assert meta.path(b"f").mode & 0o7777 == mode
 
@@ -148,7 +148,7 @@ async def test_a_caller_in_a_pod_can_set_the_setgid_bit_of_a_directory(
 ) -> None:
     """Pods share directories through a supplementary group, their fsGroup."""
     status.clear()
-    made = await answer(fs.names.mkdir(ROOT, b"d", 0o700, 0, CALLER))
+    directory = await answer(fs.names.mkdir(ROOT, b"d", 0o700, 0, CALLER))
     changes = AttrChanges(FATTR_MODE | FATTR_GID, 0o2770, ME, MY_GROUP, 0, 0, 0, 0)
-    await fs.attributes.setattr(made.ino, changes, None, CALLER)
+    await fs.attributes.setattr(directory.ino, changes, None, CALLER)
     assert meta.path(b"d").mode & 0o7777 == 0o2770

@@ -17,7 +17,7 @@ from tests.kit.client.local_mount import USER, Kernel, data_path
 
 
 async def test_pages_are_dropped_again_after_a_read_that_a_reconnect_has_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mount took them for dropped, so the descriptor showed old contents after the next outage."""
+    """Regression: the mount assumed that the pages were already dropped, so reads returned stale data after the next outage."""
     meta, kernel = LocalMeta(), Kernel()
     meta.populate(ROOT, [b"f"])
     fs, ino, read = FileSystem(meta, data_path(meta)), meta.path(b"f").ino, meta.read
@@ -50,8 +50,8 @@ async def test_a_second_open_keeps_no_pages_that_the_first_has_yet_to_drop() -> 
     assert (await fs.io.open(ino, os.O_RDONLY, USER)).keep_cache
 
 
-async def test_the_kernel_learns_the_size_that_a_changed_file_had() -> None:
-    """Only then does it check that a short read has shortened the file (fuseclient/kernel/file_ends.py)."""
+async def test_an_invalidation_passes_the_old_file_size_to_the_kernel_driver() -> None:
+    """The driver needs the old size to check that a short read has shortened the file (fuseclient/kernel/file_ends.py)."""
     meta, kernel = LocalMeta(), Kernel()
     meta.populate(ROOT, [b"f"])
     fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
@@ -64,7 +64,9 @@ async def test_the_kernel_learns_the_size_that_a_changed_file_had() -> None:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-async def test_an_equal_version_of_another_history_keeps_no_pages(monkeypatch: pytest.MonkeyPatch, is_restored: bool) -> None:
+async def test_pages_are_dropped_if_a_restored_cluster_reuses_the_file_version(
+    monkeypatch: pytest.MonkeyPatch, is_restored: bool
+) -> None:
     meta, kernel = LocalMeta(), Kernel()
     meta.populate(ROOT, [b"f"])
     monkeypatch.setattr(meta, "trusted_s", lambda: 1.0)

@@ -1,4 +1,4 @@
-"""Squashed callers at the client: who is mapped, and that the server is asked to check them."""
+"""Squashing in the client: which callers are mapped, and that the server checks their permissions."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ def meta(meta: LocalMeta) -> LocalMeta:
 
 
 def chmod(meta: LocalMeta, ino: int, mode: int) -> None:
-    """By another mount."""
+    """Change the mode as another mount would."""
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=mode))
 
 
-def last(meta: LocalMeta, op: str) -> tuple[int, int, bool]:
-    """Whose the last such request was, and whether the service checks their permissions."""
+def last_credentials(meta: LocalMeta, op: str) -> tuple[int, int, bool]:
+    """Return the uid and gid of the last request of kind `op`, and whether the service must check their permissions."""
     cred = meta.asked(op)[-1].cred
     return cred.uid, cred.gid, not cred.skip_checks
 
 
 @pytest.mark.parametrize(
-    ("who", "uid", "mapped"),
+    ("mode", "uid", "mapped"),
     [("none", 0, False), ("none", 7, False), ("root", 0, True), ("root", 7, False), ("all", 0, True), ("all", 7, True)],
 )
-def test_who_is_mapped(who: str, uid: int, mapped: bool) -> None:
-    assert Squash(who).maps(Caller(uid, uid, 1)) == mapped
+def test_the_squash_mode_decides_which_callers_are_mapped(mode: str, uid: int, mapped: bool) -> None:
+    assert Squash(mode).maps(Caller(uid, uid, 1)) == mapped
 
 
 async def test_no_operation_with_a_caller_bypasses_squashing(meta: LocalMeta) -> None:
@@ -61,20 +61,20 @@ async def test_no_operation_with_a_caller_bypasses_squashing(meta: LocalMeta) ->
     assert [name for name in with_caller if member(squashed, name) == member(files, name)] == []
 
 
-async def test_changes_of_mapped_callers_are_enforced_and_of_others_not(meta: LocalMeta) -> None:
+async def test_the_server_checks_permissions_only_for_squashed_callers(meta: LocalMeta) -> None:
     fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root", 99, 98))
     chmod(meta, ROOT, 0o777)
     await fs.names.mkdir(ROOT, b"d", 0o755, 0, SUPERUSER)
-    assert last(meta, "mkdir") == (99, 98, True)
+    assert last_credentials(meta, "mkdir") == (99, 98, True)
     await fs.names.mkdir(ROOT, b"e", 0o755, 0, USER)
-    assert last(meta, "mkdir") == (USER.uid, USER.gid, False)
+    assert last_credentials(meta, "mkdir") == (USER.uid, USER.gid, False)
     await fs.names.unlink(ROOT, b"f", SUPERUSER)
-    assert last(meta, "unlink") == (99, 98, True)
+    assert last_credentials(meta, "unlink") == (99, 98, True)
     await fs.io.tmpfile(ROOT, 0o644, 0, os.O_RDWR, SUPERUSER)
-    assert last(meta, "tmpfile") == (99, 98, True)
+    assert last_credentials(meta, "tmpfile") == (99, 98, True)
 
 
-async def test_what_is_known_is_not_told_to_a_mapped_caller_unasked(meta: LocalMeta) -> None:
+async def test_cached_metadata_does_not_let_a_squashed_caller_bypass_permissions(meta: LocalMeta) -> None:
     fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
     await answer(fs.names.lookup(ROOT, b"f", USER))
     chmod(meta, ROOT, 0o700)
@@ -91,8 +91,8 @@ async def test_what_is_known_is_not_told_to_a_mapped_caller_unasked(meta: LocalM
     assert await answer(fs.names.lookup(ROOT, b"none", SUPERUSER)) is None
 
 
-async def test_a_truncation_that_is_refused_forgets_nothing(meta: LocalMeta) -> None:
-    """The client drops what lies beyond the new end before it sends the change."""
+async def test_a_refused_truncation_by_a_squashed_caller_keeps_buffered_writes(meta: LocalMeta) -> None:
+    """The client normally discards buffered data beyond the new size before it sends the truncation."""
     fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
     ino = meta.path(b"f").ino
     opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
@@ -103,12 +103,12 @@ async def test_a_truncation_that_is_refused_forgets_nothing(meta: LocalMeta) -> 
     assert meta.content(ino) == b"kept"
 
 
-async def test_through_a_descriptor_nothing_is_checked_but_set_id_falls(meta: LocalMeta) -> None:
+async def test_squashed_writes_to_an_open_file_skip_checks_but_clear_setuid(meta: LocalMeta) -> None:
     fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
     ino = meta.path(b"f").ino
     chmod(meta, ino, 0o666)
     opened = await answer(fs.io.open(ino, os.O_WRONLY, SUPERUSER))
-    assert last(meta, "open")[2]
+    assert last_credentials(meta, "open")[2]
     chmod(meta, ino, 0o644)
     await fs.attributes.setattr(ino, AttrChanges(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
     assert meta.asked("setattr")[-1].valid == FATTR_SIZE | FATTR_KILL
@@ -120,4 +120,4 @@ async def test_through_a_descriptor_nothing_is_checked_but_set_id_falls(meta: Lo
     await answer(fs.io.fallocate(ino, opened.fh, 0, 100, 0, SUPERUSER))
     assert not meta.inode(ino).mode & 0o4000
     fs.locks.release(ino, opened.fh)
-    assert not fs._theirs
+    assert not fs._mapped_handles

@@ -31,7 +31,7 @@ async def test_a_slow_second_attempt_opens_a_file_that_is_replaced_again(tmp_pat
         assert not lookups.expected(USER.pid)
 
 
-async def test_the_hold_outlasts_a_slow_permission_check(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_repeated_lookup_keeps_its_inode_open_during_a_slow_permission_check(monkeypatch: pytest.MonkeyPatch) -> None:
     fs = mount(meta := LocalMeta())
     ino, repeated = await make(fs, fs.root, b"f"), fs.cache.repeated_lookups
     fs.looks_again(USER.pid)
@@ -43,7 +43,8 @@ async def test_the_hold_outlasts_a_slow_permission_check(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(repeated_lookups, "HOLD_S", 0.01)
     await lookup(fs, fs.root, b"f")
-    meta.holding, answering = True, asyncio.create_task(answer_late())
+    answering = asyncio.create_task(answer_late())
+    meta.holding = True
     await fs.attributes.ask_server(ino)
     await answering
     assert repeated.has_found(ino, USER.pid)

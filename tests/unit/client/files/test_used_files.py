@@ -48,10 +48,10 @@ class Scene:
 
 @pytest.fixture
 async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    made: list[Scene] = []
+    scenes: list[Scene] = []
 
     def noon_ns(*_: object) -> int:
-        return (made[0].today if made else DAY) * DAY_NS + DAY_NS // 2
+        return (scenes[0].today if scenes else DAY) * DAY_NS + DAY_NS // 2
 
     monkeypatch.setattr(access_times, "USES_S", 0.002)
     monkeypatch.setattr(NodeTime, "wall_ns", noon_ns)
@@ -59,12 +59,12 @@ async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr(type(meta.time), "now_ns", noon_ns)
     meta.populate(ROOT, [b"f"])
     meta.foreign_write(ino := meta.path(b"f").ino, b"contents")
-    made.append(Scene(meta, mount(meta, atime=NOATIME), ino))
-    yield made[0]
-    made[0].fs.times._alarm.close()  # noqa: SLF001 - it would start a report while the event loop closes
+    scenes.append(Scene(meta, mount(meta, atime=NOATIME), ino))
+    yield scenes[0]
+    scenes[0].fs.times._alarm.close()  # noqa: SLF001 - it would start a report while the event loop closes
 
 
-async def test_a_file_is_reported_once_a_day_and_its_inode_stays_as_it_is(scene: Scene) -> None:
+async def test_a_use_is_reported_once_a_day_and_does_not_change_the_inode(scene: Scene) -> None:
     before = scene.meta.foreign(set_flags=pb.SetFlags(ino=scene.ino, flags=NOATIME_FL)).inode
     for scene.today in (DAY, DAY, DAY + 900, DAY + 900, DAY + 1):  # the clock was wrong for a while
         await scene.open_and_close(os.O_NOATIME)
@@ -73,7 +73,7 @@ async def test_a_file_is_reported_once_a_day_and_its_inode_stays_as_it_is(scene:
     assert (scene.reported(), scene.meta.inode(scene.ino)) == ([scene.ino] * 3, before)
 
 
-async def test_stats_listings_writes_and_the_mounts_own_opens_are_no_uses(scene: Scene) -> None:
+async def test_stats_listings_writes_and_internal_opens_do_not_count_as_uses(scene: Scene) -> None:
     fs = scene.fs
     await answer(fs.names.lookup(ROOT, b"f", USER))
     await answer(fs.listings.readdir(ROOT, (await answer(fs.listings.opendir(ROOT, USER))).fh, 0, plus=True))
@@ -84,7 +84,7 @@ async def test_stats_listings_writes_and_the_mounts_own_opens_are_no_uses(scene:
     assert not scene.reported()
 
 
-async def test_open_files_and_cached_links_count_every_day_until_the_kernel_drops_them(scene: Scene) -> None:
+async def test_open_files_and_cached_symlinks_count_as_used_until_the_kernel_drops_them(scene: Scene) -> None:
     fs, link = scene.fs, scene.meta.foreign(symlink=pb.SymLink(parent=ROOT, name=b"l", target=b"f")).inode.ino
     fs.attach_kernel(Kernel())
     opened = await fs.io.open(scene.ino, os.O_RDONLY, USER)
@@ -98,12 +98,12 @@ async def test_open_files_and_cached_links_count_every_day_until_the_kernel_drop
     assert scene.day() == scene.day(link) == DAY + 20
 
 
-async def test_a_read_through_the_handle_of_another_process_counts(scene: Scene) -> None:
+async def test_a_read_through_a_handle_of_a_previous_worker_counts_as_a_use(scene: Scene) -> None:
     await answer(scene.fs.io.read(scene.ino, await scene.fs.io.open_own(scene.ino), 0, 10))
     await until(scene.day)
 
 
-async def test_a_file_that_is_read_without_a_pause_postpones_no_report(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_continuous_reads_do_not_postpone_the_use_report(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(access_times, "BATCH_S", 0.2)
     scene.fs.times.note(scene.ino)  # as each read does under strictatime
     await scene.open_and_close()
@@ -120,7 +120,7 @@ async def test_a_failed_report_is_repeated_and_logged_once(scene: Scene, caplog:
 
 
 @pytest.mark.parametrize("connected", [False, True])
-async def test_closing_without_an_answer_ends_with_a_warning(
+async def test_close_warns_if_the_last_use_report_gets_no_reply(
     scene: Scene, connected: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(access_times, "CLOSE_S", 0.01 if connected else 1000)
@@ -130,7 +130,9 @@ async def test_closing_without_an_answer_ends_with_a_warning(
     assert "not recorded this client's last reads" in caplog.text
 
 
-async def test_the_memory_is_bounded(scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_set_of_unreported_uses_is_bounded(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(number_set, "PAGES_MAX", 2)
     for ino in (1 << 20, 2 << 20, scene.ino):
         scene.fs.times.note_use(ino)

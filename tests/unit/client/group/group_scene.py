@@ -32,11 +32,11 @@ from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 
 BLOCK: Final = 512 << 10
-PATIENT: Final = GroupSettings("g", 1, None, silence_s=60, deadline_s=240, peek_s=60)
+LONG_TIMEOUTS: Final = GroupSettings("g", 1, None, silence_s=60, deadline_s=240, peek_s=60)
 
 
 class Scene:
-    """`members` by name. `site`: only with certificates."""
+    """A server and the members of a cache group, by name. `site` is set only if the scene uses TLS."""
 
     site: Site
 
@@ -44,7 +44,7 @@ class Scene:
         self.home, self.served = home, served
         self.members: dict[str, CacheGroup] = {}
         self.payloads: dict[BlockRef, bytes] = {}
-        self.digests: dict[int, bytes] = {}  # what all members know, without asking the server
+        self.digests: dict[int, bytes] = {}  # shared by all members, so they need not ask the server
         self._stacks: dict[str, AsyncExitStack] = {}
 
     async def make_volume(self, **settings: Any) -> None:
@@ -64,7 +64,7 @@ class Scene:
         is_encrypted: bool = True,
         cache_bytes: int = 1 << 30,
     ) -> CacheGroup:
-        """`at`: the address of another server."""
+        """Start a member and wait until it has joined. `at` is the address of a server to use instead of the scene's."""
         certs, stack = self.home / "certs", self._stacks.setdefault(name, AsyncExitStack())
         files = ClientTlsFiles(certs / "ca.crt", certs / f"{identity}.crt", certs / f"{identity}.key")
         if identity:
@@ -74,7 +74,7 @@ class Scene:
         member = await join(
             CacheConfig(
                 url,
-                replace(PATIENT, weight=weight, is_encrypted=is_encrypted),
+                replace(LONG_TIMEOUTS, weight=weight, is_encrypted=is_encrypted),
                 CacheSettings((self.home / name,), cache_bytes),
                 access,
             ),
@@ -86,14 +86,16 @@ class Scene:
         return member
 
     async def group(self, *weights: int, **options: Any) -> list[CacheGroup]:
-        """More members, when all know each other."""
-        made = [await self.join(f"m{len(self._stacks)}", weight, **options) for weight in weights]
+        """Add one member for each weight, and return the new members once all members know each other."""
+        new_members = [await self.join(f"m{len(self._stacks)}", weight, **options) for weight in weights]
         await self.agreed()
-        return made
+        return new_members
 
     async def agreed(self) -> None:
-        keys = {one.membership.key for one in self.members.values()}
-        await until(lambda: all(one.membership.members.keys() == keys for one in self.members.values()), "one list of members")
+        keys = {member.membership.key for member in self.members.values()}
+        await until(
+            lambda: all(member.membership.members.keys() == keys for member in self.members.values()), "one list of members"
+        )
 
     async def stop(self, name: str) -> None:
         self.members.pop(name, None)
@@ -111,13 +113,13 @@ class Scene:
         return data + block.prove(data, self.objects.block(self.objects.key(*ref))).hashes
 
     def written(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
-        """The object of a block whose digest is committed."""
+        """Encode a block, publish its digest as if it were committed, and return the object's bytes."""
         data, self.payloads[ref] = self.encoded(ref, payload, *encoding), payload
         self.digests[ref.slice] = block.prove(data, self.objects.block(self.objects.key(*ref))).digest
         return data
 
     def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *encoding: Any) -> BlockRef:
-        """A new object in the store, of the slice with this number."""
+        """Put a new block into the store. `number` is its slice number, or 0 to choose a new one."""
         ref = BlockRef(number or 1000 + len(self.payloads), 0, size)
         data = self.written(ref, payload or random.Random(ref.slice).randbytes(size), *encoding)
         with closing(open_store(self.settings["store"])) as store:
@@ -126,9 +128,9 @@ class Scene:
 
     async def reads(self, member: CacheGroup, ref: BlockRef, place: Any = None) -> bool:
         """Whether the group returns the block. Wrong bytes fail the test."""
-        found = await member.read_whole(ref, place)
-        assert found is None or bytes(found[1]) == self.payloads[ref]
-        return found is not None
+        reply = await member.read_whole(ref, place)
+        assert reply is None or bytes(reply[1]) == self.payloads[ref]
+        return reply is not None
 
     def missing(self) -> BlockRef:
         """A block with a digest, which the store lacks."""
@@ -136,26 +138,29 @@ class Scene:
         return BlockRef(5, 0, 5)
 
     def fetched_bytes(self) -> int:
-        return sum(one.fetched_bytes for one in self.members.values())
+        return sum(member.fetched_bytes for member in self.members.values())
 
     def object_bytes(self) -> int:
         return sum(block.object_bytes(ref.size) for ref in self.payloads)
 
     def files(self, ref: BlockRef) -> list[Path]:
-        """In the members' caches."""
-        found = (Path(folder, self.objects.key(*ref) + UNVERIFIED) for folder in self.home.glob("*/blocks/*"))
-        return [path for path in found if path.exists()]
+        """Return the block's files in the disk caches of all members."""
+        candidates = (Path(folder, self.objects.key(*ref) + UNVERIFIED) for folder in self.home.glob("*/blocks/*"))
+        return [path for path in candidates if path.exists()]
 
     async def at_rest(self) -> None:
-        """All blocks have reached the disks, and have left the owners' memory."""
-        owners = [one.holdings for one in self.members.values() if one.holdings is not None]
+        """Wait until all blocks are on disk and have left the owners' memory."""
+        owners = [member.holdings for member in self.members.values() if member.holdings is not None]
         await until(lambda: not any(owner.loading(ref) for owner in owners for ref in self.payloads))
 
 
 def intercept(
     member: CacheGroup, answer: Callable[[MemberChannel, BlockRequest], Awaitable[object]] | None = None
 ) -> list[BlockRequest]:
-    """The requests that the member gets from now on. `answer` comes first; if it returns something true, that is all."""
+    """Return a list that records the member's incoming requests from now on.
+
+    `answer` is called first for each request. If it returns a true value, the member's own handler is skipped.
+    """
     requests = []
 
     async def recording(channel: MemberChannel, key: bytes, request: BlockRequest) -> None:
@@ -171,10 +176,10 @@ def entry_of(member: CacheGroup) -> CacheMember:
     return member.membership.members[member.membership.key]
 
 
-def impatient(member: CacheGroup, **timeouts: float) -> None:
-    """Give a running member these timeouts, and the long ones otherwise."""
+def set_timeouts(member: CacheGroup, **timeouts: float) -> None:
+    """Set these timeouts on a running member, and reset its other timeouts to the long defaults."""
     for name in ("silence_s", "deadline_s", "peek_s"):
-        object.__setattr__(member.settings, name, timeouts.get(name, getattr(PATIENT, name)))
+        object.__setattr__(member.settings, name, timeouts.get(name, getattr(LONG_TIMEOUTS, name)))
 
 
 async def forever(*_: object) -> None:

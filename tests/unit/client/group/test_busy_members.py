@@ -37,7 +37,7 @@ PING = BlockRequest(MemberOp.PING, BlockRef(0, 0, 0))
 
 @pytest.fixture
 def thawed() -> Iterator[threading.Event]:
-    """Threads hang until it is set."""
+    """An event on which threads block to simulate a hang. It is set at teardown."""
     event = threading.Event()
     yield event
     event.set()
@@ -48,9 +48,11 @@ def open_holdings(home: Path) -> list[str]:
     return [link for link in links if link.startswith(str(home.resolve())) and UNVERIFIED in link]
 
 
-async def test_a_burst_of_new_connections_takes_no_more_turns_of_the_loop_than_one(scene: Scene) -> None:
-    """With eight members on two cores, a turn took 0.1 s and 30 connections waited. The listener accepted one in each turn, so
-    the last ones saw a member that was silent for its whole timeout."""
+async def test_a_burst_of_connections_is_accepted_in_few_loop_iterations(scene: Scene) -> None:
+    """Regression: the listener accepted one connection per iteration of the event loop.
+
+    With eight members on two cores, an iteration took 0.1 s and 30 connections were waiting, so the last ones timed out.
+    """
     owner, reader = await scene.group(1, 0)
     pings, turns = asyncio.gather(*(reader.peers.ask(entry_of(owner), PING) for _ in range(60))), 0
     while not pings.done():
@@ -60,8 +62,10 @@ async def test_a_burst_of_new_connections_takes_no_more_turns_of_the_loop_than_o
     assert turns < 30
 
 
-async def test_the_loop_moves_no_large_block_and_touches_no_disk(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Either would make its turns long."""
+async def test_the_event_loop_transfers_no_large_block_and_does_no_disk_io(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Either would block the event loop for too long."""
     owner, other = await scene.group(1, 0)
     on_loop: dict[str, list[Any]] = {}
 
@@ -77,7 +81,7 @@ async def test_the_loop_moves_no_large_block_and_touches_no_disk(scene: Scene, m
 
     for name in ("read", "put", "holds", "open", "drop", "remove"):
         watch(CacheDisk, name)
-    for name in ("_sent", "_received", "_received_into"):
+    for name in ("_try_send", "_try_recv", "_try_recv_into"):
         watch(MemberChannel, name)
     for number, member in enumerate((owner, other), 1):
         ref, written = scene.stored(), BlockRef(number, 0, BLOCK)
@@ -90,8 +94,8 @@ async def test_the_loop_moves_no_large_block_and_touches_no_disk(scene: Scene, m
             True
         ] * 3
         await member.evict(ref, PLACE)
-    assert on_loop.keys() == {"_sent", "_received"}
-    assert max(*on_loop["_sent"], *map(len, on_loop["_received"])) < 2000
+    assert on_loop.keys() == {"_try_send", "_try_recv"}
+    assert max(*on_loop["_try_send"], *map(len, on_loop["_try_recv"])) < 2000
 
 
 async def test_an_owner_whose_disk_hangs_still_answers(
@@ -99,7 +103,7 @@ async def test_an_owner_whose_disk_hangs_still_answers(
 ) -> None:
     owner, reader = await scene.group(1, 0)
     entered, original = threading.Event(), CacheDisk.open
-    monkeypatch.setattr(CacheDisk, "open", lambda *given: (entered.set(), thawed.wait(60), original(*given))[2])
+    monkeypatch.setattr(CacheDisk, "open", lambda *args: (entered.set(), thawed.wait(60), original(*args))[2])
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(entered.is_set)
     assert await reader.peers.ask(entry_of(owner), PING)
@@ -108,7 +112,7 @@ async def test_an_owner_whose_disk_hangs_still_answers(
     assert await reading
 
 
-async def test_an_answer_that_waits_for_several_things_in_a_row_is_never_silent_for_long(scene: Scene) -> None:
+async def test_keepalives_continue_while_a_reply_waits_for_several_steps(scene: Scene) -> None:
     [owner], sent, now_s = await scene.group(1), [], [0.0]
     owner.answers._loop = SimpleNamespace(time=lambda: now_s[0])  # noqa: SLF001
 
@@ -123,7 +127,7 @@ async def test_an_answer_that_waits_for_several_things_in_a_row_is_never_silent_
     assert sent == [24, 36, 48, 60]
 
 
-async def test_an_owner_without_a_disk_in_service_passes_blocks_on(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_owner_without_a_working_disk_serves_blocks_uncached(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache.run", lambda *_: asyncio.create_task(asyncio.sleep(0)))
     ref = scene.stored()
@@ -146,10 +150,12 @@ async def test_small_reads_need_no_thread_while_the_file_is_open(scene: Scene, m
             pytest.skip("this file system cannot read without waiting")
     monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache.run", None)
     for ref in (warmed, read):
-        assert [await one.read(ref, None, 1, 1) for one in (owner, reader)] == [scene.payloads[ref][1 << 16 : 2 << 16]] * 2
+        assert [await member.read(ref, None, 1, 1) for member in (owner, reader)] == [
+            scene.payloads[ref][1 << 16 : 2 << 16]
+        ] * 2
 
 
-async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_cache_files_are_limited_in_number_and_age(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open file keeps its space on the disk when it is evicted."""
     monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_BYTES_MAX", 2 * BLOCK)
     owner, reader = await scene.group(1, 0)
@@ -166,7 +172,7 @@ async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: p
     await until(lambda: not open_holdings(scene.home))
 
 
-async def test_a_member_that_reads_no_answers_takes_limited_memory_and_delays_nobody_else(scene: Scene) -> None:
+async def test_a_stalled_reader_uses_bounded_memory_and_delays_no_other_member(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     ref, sending, stuck = scene.stored(), owner.memory.sending, []
     assert await scene.reads(reader, ref)
@@ -189,29 +195,29 @@ async def test_a_member_that_reads_no_answers_takes_limited_memory_and_delays_no
     await until(lambda: not sending.used)
 
 
-async def test_answers_that_wait_for_their_turn_keep_few_fetched_blocks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_replies_keep_few_fetched_blocks_in_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a member that asks for many cold blocks, and reads slowly, would fill the owner's memory."""
     owner, reader = await scene.group(1, 0)
     refs, fetched, hashed = [scene.stored() for _ in range(6)], [], owner.holdings._hashed  # noqa: SLF001
 
     def watched(key: str, data: Any) -> Any:
-        if (held := hashed(key, data)) is not None:
-            fetched.append(weakref.ref(held))
-        return held
+        if (hashed_block := hashed(key, data)) is not None:
+            fetched.append(weakref.ref(hashed_block))
+        return hashed_block
 
     monkeypatch.setattr(owner.holdings, "_hashed", watched)
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
     owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
     with owner.memory.sending.reserve(1 << 40):
-        asked = [(BlockRequest(MemberOp.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
-        answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *one) for one in asked))
+        requests = [(BlockRequest(MemberOp.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
+        answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *request_args) for request_args in requests))
         await until(lambda: all(map(scene.files, refs)))
-        await until(lambda: sum(one() is not None for one in fetched) == 2)
+        await until(lambda: sum(weak_ref() is not None for weak_ref in fetched) == 2)
     assert await answers == [True] * 6
-    assert [into.data[:BLOCK] for _, into in asked] == [scene.payloads[ref] for ref in refs]
+    assert [into.data[:BLOCK] for _, into in requests] == [scene.payloads[ref] for ref in refs]
 
 
-async def test_a_member_that_reads_no_relayed_blocks_keeps_few_of_them_alive(scene: Scene) -> None:
+async def test_a_stalled_reader_keeps_few_relayed_blocks_in_memory(scene: Scene) -> None:
     _, relay = await scene.group(1, 0)
     refs, sent = [scene.stored() for _ in range(4)], []
     relay.answers._overdraft.blocks_max = 2  # noqa: SLF001
@@ -234,7 +240,7 @@ async def test_a_member_that_reads_no_relayed_blocks_keeps_few_of_them_alive(sce
 async def test_the_loop_decompresses_no_large_block(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     _, reader = await scene.group(1, 0)
     in_thread, verify = [], block.verify_by_hashes
-    monkeypatch.setattr(block, "verify_by_hashes", lambda *given: (in_thread.append(in_worker()), verify(*given))[1])
+    monkeypatch.setattr(block, "verify_by_hashes", lambda *args: (in_thread.append(in_worker()), verify(*args))[1])
     assert await scene.reads(reader, scene.stored(BLOCK, 0, bytes(BLOCK), Compression.ZSTD))
     assert in_thread == [True]
 
@@ -275,10 +281,10 @@ async def test_an_owner_retries_the_store_but_not_for_long(scene: Scene, monkeyp
     assert not reader.peers.avoided
 
 
-async def test_an_owner_waits_for_a_slow_store_longer_than_it_retries(
+async def test_the_retry_deadline_does_not_abort_a_slow_download(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
 ) -> None:
-    """Eight owners on one link need seconds for a block. When they gave up, the store sent the model eight times."""
+    """Regression: eight owners on one link needed seconds per block and gave up, so the store sent all data eight times."""
     monkeypatch.setattr("keelfs.client.group.holdings._RETRYING_S", 0.001)
     owner, reader = await scene.group(1, 0)
     entered, get = threading.Event(), owner.holdings._gets[0]  # noqa: SLF001
@@ -290,14 +296,12 @@ async def test_an_owner_waits_for_a_slow_store_longer_than_it_retries(
     assert await reading
 
 
-async def test_a_reader_that_is_cancelled_midway_leaves_no_connection_and_no_memory(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A thread is receiving for it, so its socket must stay open until that has returned."""
+async def test_a_cancelled_read_leaks_no_connection_or_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread is receiving the block, so the socket must stay open until that thread returns."""
     monkeypatch.setattr("keelfs.client.group.channel._STEP_S", 60)
     owner, reader = await scene.group(1, 0)
     steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()  # noqa: SLF001
-    monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *given: (steps.append(channel), advance(channel, *given))[1])
+    monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *args: (steps.append(channel), advance(channel, *args))[1])
 
     async def announces(channel: MemberChannel, _: BlockRequest) -> None:
         await channel.send(data_frame(BLOCK, BLOCK))
@@ -332,14 +336,14 @@ async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monke
     await transfers.close()
 
 
-async def test_a_share_grants_reservations_in_their_order_and_loses_nothing() -> None:
+async def test_a_memory_share_grants_reservations_in_order_and_leaks_none() -> None:
     share = MemoryShare(10, BlockMemory(100))
     reservations = [share.reserve(size) for size in (30, 6, 6, 6)]
-    granted = [one.__enter__() for one in reservations]
-    assert [one.done() for one in granted] == [True, False, False, False]  # one buffer may have any size
+    granted = [reservation.__enter__() for reservation in reservations]
+    assert [grant.done() for grant in granted] == [True, False, False, False]  # one buffer may have any size
     granted[1].cancel()
     reservations[0].__exit__(None, None, None)
-    assert ([one.done() for one in granted[2:]], share.used) == ([True, False], 6)
-    for one in reversed(reservations[1:]):
-        one.__exit__(None, None, None)
+    assert ([grant.done() for grant in granted[2:]], share.used) == ([True, False], 6)
+    for reservation in reversed(reservations[1:]):
+        reservation.__exit__(None, None, None)
     assert share.used == 0

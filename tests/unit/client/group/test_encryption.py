@@ -1,4 +1,4 @@
-"""What somebody on the path between two members can see and do, and groups whose members disagree about encryption."""
+"""Eavesdropping and tampering between two members, and groups whose members disagree about encryption."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from keelfs.client.group.relay import Transfer
 from keelfs.csi.mount_options import CsiMountOptions
 from tests.kit.logs import capture_logs
 from tests.kit.waiting import until
-from tests.unit.client.group.group_scene import BLOCK, Scene, entry_of, impatient, intercept
+from tests.unit.client.group.group_scene import BLOCK, Scene, entry_of, intercept, set_timeouts
 
-#: Gets the offset of some bytes in their direction of a connection, and returns what goes on in their place.
+#: Takes a stream offset and the bytes at that offset, and returns the bytes to forward instead.
 Change = Callable[[int, bytes], bytes]
 
 HELLO_BYTES, PROOF_BYTES = 72, 32  # the owner's part of the handshake is as long as the hello
@@ -46,23 +46,26 @@ def flipping(offset: int, bits: int = 1) -> Change:
 async def proxy(
     owner: CacheGroup, up: Change = unchanged, down: Change = unchanged
 ) -> AsyncIterator[tuple[CacheMember, bytearray]]:
-    """The owner at another port, and all bytes that pass it. `up` is the direction to the owner."""
-    entry, seen, pumps = entry_of(owner), bytearray(), []
+    """Run a TCP proxy in front of the owner. Yield a member entry for the proxy, and a buffer that records all traffic.
+
+    `up` alters the bytes sent to the owner, and `down` the bytes from it.
+    """
+    entry, traffic, pumps = entry_of(owner), bytearray(), []
 
     async def pump(source: asyncio.StreamReader, target: asyncio.StreamWriter, change: Change) -> None:
         at = 0
         with contextlib.suppress(ConnectionError), contextlib.closing(target):
             while data := await source.read(1 << 20):
-                seen.extend(data)
+                traffic.extend(data)
                 target.write(change(at, data))
                 at += len(data)
 
     async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        its_reader, its_writer = await asyncio.open_connection(entry.host, entry.port)
-        pumps.extend(map(asyncio.create_task, (pump(reader, its_writer, up), pump(its_reader, writer, down))))
+        owner_reader, owner_writer = await asyncio.open_connection(entry.host, entry.port)
+        pumps.extend(map(asyncio.create_task, (pump(reader, owner_writer, up), pump(owner_reader, writer, down))))
 
     with contextlib.closing(await asyncio.start_server(accepted, entry.host, 0)) as server:
-        yield entry._replace(port=server.sockets[0].getsockname()[1]), seen
+        yield entry._replace(port=server.sockets[0].getsockname()[1]), traffic
     for task in pumps:
         task.cancel()
     await asyncio.gather(*pumps, return_exceptions=True)
@@ -73,7 +76,7 @@ async def proxy(
 async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off(scene: Scene, is_encrypted: bool) -> None:
     owner, reader = await scene.group(1, 0, is_encrypted=is_encrypted)
     whole, ranged, written = scene.stored(), scene.stored(), BlockRef(7, 0, BLOCK)
-    async with proxy(owner) as (entry, seen):
+    async with proxy(owner) as (entry, traffic):
         reader.membership.placement = BlockPlacement([entry])
         assert await scene.reads(reader, whole)
         assert await reader.read(ranged, None, 0, 1)
@@ -83,14 +86,14 @@ async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off
         *(scene.payloads[ref][100:132] for ref in (whole, ranged, written)),
         BlockRequest(MemberOp.FETCH, whole).encode(),
     ]
-    assert [secret in seen for secret in secrets] == [not is_encrypted] * 4
+    assert [secret in traffic for secret in secrets] == [not is_encrypted] * 4
 
 
 @pytest.mark.full
-async def test_no_changed_answer_is_accepted_and_no_changed_request_is_served(scene: Scene) -> None:
-    """It asks below the digests, which would find changed data too."""
+async def test_tampered_requests_and_replies_are_rejected(scene: Scene) -> None:
+    """The test bypasses the block digests, which would also detect altered data."""
     owner, reader = await scene.group(1, 0)
-    ref, asked = scene.stored(), intercept(owner)
+    ref, requests = scene.stored(), intercept(owner)
     whole, ranged = BlockRequest(MemberOp.DIRECT, ref), BlockRequest(MemberOp.DIRECT, ref, None, 0, 1)
 
     async def is_answered(request: BlockRequest, **changes: Change) -> bool:
@@ -104,41 +107,41 @@ async def test_no_changed_answer_is_accepted_and_no_changed_request_is_served(sc
     for offset in (0, 7, 20, 50, HELLO_BYTES + 3, HELLO_BYTES + 5, 5000, 65_000):  # each field, a length, a frame, and data
         assert [await is_answered(request, down=flipping(offset)) for request in (whole, ranged)] == [False, False], offset
     assert not await is_answered(whole, down=flipping(BLOCK))
-    asked.clear()
-    impatient(owner, silence_s=0.2)  # for a key that is not a member's
+    requests.clear()
+    set_timeouts(owner, silence_s=0.2)  # for a key that is not a member's
     for offset in (0, 20, 50, HELLO_BYTES + 3, HELLO_BYTES + PROOF_BYTES + 3, HELLO_BYTES + PROOF_BYTES + 5):
         assert not await is_answered(whole, up=flipping(offset)), offset
-    assert not asked
+    assert not requests
 
 
-async def test_a_request_cannot_be_repeated(scene: Scene) -> None:
+async def test_a_replayed_request_is_rejected(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
-    asked, start = intercept(owner), HELLO_BYTES + PROOF_BYTES
+    requests, start = intercept(owner), HELLO_BYTES + PROOF_BYTES
     async with proxy(owner, up=lambda at, data: data + data[max(start - at, 0) :]) as (entry, _):
         await reader.peers.ask(entry, PING)
-        await until(lambda: asked and not owner._listener._members, "the owner to close the connection")  # noqa: SLF001
-    assert asked == [PING]
+        await until(lambda: requests and not owner._listener._members, "the owner to close the connection")  # noqa: SLF001
+    assert requests == [PING]
 
 
-async def test_nobody_on_the_path_can_turn_encryption_off(scene: Scene) -> None:
+async def test_a_man_in_the_middle_cannot_disable_encryption(scene: Scene) -> None:
     [plain], [reader] = await scene.group(1, is_encrypted=False), await scene.group(0)
-    asked, other_choice = intercept(plain), flipping(7, MAGICS[True][7] ^ MAGICS[False][7])
-    async with proxy(plain, other_choice, other_choice) as (entry, seen):
+    requests, other_choice = intercept(plain), flipping(7, MAGICS[True][7] ^ MAGICS[False][7])
+    async with proxy(plain, other_choice, other_choice) as (entry, traffic):
         assert not await reader.peers.ask(entry, PING)
-    assert (asked, len(seen)) == ([], 2 * HELLO_BYTES)
+    assert (requests, len(traffic)) == ([], 2 * HELLO_BYTES)
 
 
 @pytest.mark.parametrize("is_encrypted", [True, False])
-async def test_members_that_disagree_about_encryption_use_the_store_and_say_so_once(scene: Scene, is_encrypted: bool) -> None:
+async def test_members_that_disagree_about_encryption_use_the_store_and_warn_once(scene: Scene, is_encrypted: bool) -> None:
     [owner], [reader] = await scene.group(1, is_encrypted=is_encrypted), await scene.group(0, is_encrypted=not is_encrypted)
-    asked = intercept(owner)
+    requests = intercept(owner)
     with capture_logs() as lines:
         assert await asyncio.gather(*(scene.reads(reader, scene.stored(100)) for _ in range(3))) == [False] * 3
     assert ["--no-group-encryption" in line["why"] for line in lines] == [True]
-    assert not asked
+    assert not requests
 
 
-async def test_a_member_with_another_protocol_costs_no_timeout_and_one_line_in_the_log(scene: Scene) -> None:
+async def test_a_protocol_mismatch_fails_fast_and_is_logged_once(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
 
     async def hang_up(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -156,7 +159,7 @@ async def test_a_member_with_another_protocol_costs_no_timeout_and_one_line_in_t
     target.close()
 
 
-def test_records_change_their_key_before_it_wears_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_cipher_rotates_its_key_at_the_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     with_one_key = RecordCipher(b"secret", b"up")
     expected = [with_one_key.encrypt(b"data") for _ in range(7)]
     monkeypatch.setattr("keelfs.client.group.records._RECORDS_PER_KEY", 3)
@@ -168,7 +171,7 @@ def test_records_change_their_key_before_it_wears_out(monkeypatch: pytest.Monkey
     assert RecordCipher(b"secret", b"down").decrypt(memoryview(records[0])) is None
 
 
-def test_every_kind_of_client_encrypts_unless_it_is_told_not_to(tmp_path: Path) -> None:
+def test_every_kind_of_client_encrypts_group_traffic_by_default(tmp_path: Path) -> None:
     url, common = "keel://127.0.0.1/vol", {"cache_group": "g", "cache_dir": tmp_path}
     groups = [
         CacheOptions(cache_group="g").group(),

@@ -36,7 +36,7 @@ from keelfs.client.group.relay import Transfer
 from keelfs.objects.block import MAGIC, hashes_bytes
 from keelfs.objects.compression import Compression
 from tests.kit.waiting import let_pass_async, until
-from tests.unit.client.group.group_scene import BLOCK, Scene, entry_of, forever, impatient, intercept
+from tests.unit.client.group.group_scene import BLOCK, Scene, entry_of, forever, intercept, set_timeouts
 
 
 def flip(path: Path, at: int) -> None:
@@ -91,7 +91,7 @@ async def test_a_damaged_cache_is_repaired_from_the_store(scene: Scene) -> None:
     assert not reader.peers.avoided
 
 
-async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: Scene) -> None:
+async def test_a_corrupt_object_in_the_store_is_not_cached_or_blamed_on_a_member(scene: Scene) -> None:
     _, reader = await scene.group(1, 0)
     ref = scene.stored()
     flip(scene.home / "objects" / scene.objects.key(*ref), 0)
@@ -100,7 +100,7 @@ async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: 
     assert (scene.files(ref), reader.peers.avoided) == ([], {})
 
 
-async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_small_reads(
+async def test_a_full_member_serves_whole_blocks_but_fetches_none_for_small_reads(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
@@ -138,7 +138,7 @@ async def dies(channel: MemberChannel, _: BlockRequest) -> None:
     raise MemberFailed("killed")
 
 
-def says(*parts: bytes) -> Any:
+def sends_frame(*parts: bytes) -> Any:
     async def answer(channel: MemberChannel, _: BlockRequest) -> bool:
         await channel.send(*parts)
         return True
@@ -146,7 +146,7 @@ def says(*parts: bytes) -> Any:
     return answer
 
 
-def sends(*parts: Any) -> Any:
+def sends_data(*parts: Any) -> Any:
     async def answer(channel: MemberChannel, _: BlockRequest) -> bool:
         await send_data(channel, parts)
         return True
@@ -166,20 +166,20 @@ FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
     "never done": (only_waits, {"silence_s": 0.05}),
     "slow": (trickles, {"silence_s": 0.05}),
     "killed midway": (dies, {}),
-    "noise": (sends(random.Random(0).randbytes(BLOCK)), {}),
-    "a huge answer": (says(data_frame(1 << 31, 1 << 31)), {}),
-    "more than announced": (says(data_frame(10, 11)), {}),
-    "less than announced": (says(data_frame(10, 10), b"x"), {}),
-    "a huge message": (says(bytes(BLOCK)), {}),
-    "an empty message": (says(), {}),
-    "half a key": (says(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), bytes(16)), {}),
-    "no data": (says(YES), {}),
-    "an unknown frame": (says(FRAME.pack(99, 0, 0)), {}),
+    "noise": (sends_data(random.Random(0).randbytes(BLOCK)), {}),
+    "a huge answer": (sends_frame(data_frame(1 << 31, 1 << 31)), {}),
+    "more than announced": (sends_frame(data_frame(10, 11)), {}),
+    "less than announced": (sends_frame(data_frame(10, 10), b"x"), {}),
+    "a huge message": (sends_frame(bytes(BLOCK)), {}),
+    "an empty message": (sends_frame(), {}),
+    "half a key": (sends_frame(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), bytes(16)), {}),
+    "no data": (sends_frame(YES), {}),
+    "an unknown frame": (sends_frame(FRAME.pack(99, 0, 0)), {}),
 }
 
 
-def fetches_at_once(reader: CacheGroup, ref: BlockRef) -> None:
-    """As a mount does after the group has failed it, from a store that takes no time."""
+def record_instant_fetch(reader: CacheGroup, ref: BlockRef) -> None:
+    """Simulate the fetch from the store that a mount falls back to after a failed group read. It takes zero time."""
     peer_timeout, clock = reader.peers.peer_timeout, reader.peers.peer_timeout.clock
     peer_timeout.clock = lambda: 0.0
     with peer_timeout.own_fetch(ref):
@@ -187,22 +187,22 @@ def fetches_at_once(reader: CacheGroup, ref: BlockRef) -> None:
     peer_timeout.clock = clock
 
 
-async def test_a_faulty_member_costs_one_timeout_and_the_next_one_stands_in(scene: Scene) -> None:
+async def test_a_faulty_member_costs_one_timeout_and_the_next_ranked_member_serves(scene: Scene) -> None:
     faulty, stand_in = await scene.group(1_000_000, 1)
-    impatient(stand_in, peek_s=0.05)
+    set_timeouts(stand_in, peek_s=0.05)
     refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty.owner(ref), "weight", 0) > 1]
     for name, (answer, timeouts) in FAULTS.items():
         [reader] = await scene.group(0)
         intercept(faulty, answer)
-        impatient(reader, **timeouts)
+        set_timeouts(reader, **timeouts)
         assert not await scene.reads(reader, refs[0]), name
-        fetches_at_once(reader, refs[0])
+        record_instant_fetch(reader, refs[0])
         assert list(reader.peers.avoided) == [faulty.membership.key], name
-        impatient(reader)
+        set_timeouts(reader)
         assert all([await scene.reads(reader, ref) for ref in refs]), name
 
 
-async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_avoided_member_is_used_again_once_it_recovers(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.group.peers.PAUSE_S", 0.001)
     owner, reader = await scene.group(1, 0)
     thawed, ref = asyncio.Event(), scene.stored()
@@ -211,16 +211,16 @@ async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypat
         if not thawed.is_set():
             raise MemberFailed("frozen")
 
-    asked = intercept(owner, frozen)
+    requests = intercept(owner, frozen)
     assert not await scene.reads(reader, ref)
-    await until(lambda: len(asked) > 3)
+    await until(lambda: len(requests) > 3)
     assert not await scene.reads(reader, ref)
-    assert [request.op for request in asked].count(MemberOp.FETCH) == 1
+    assert [request.op for request in requests].count(MemberOp.FETCH) == 1
     thawed.set()
     await until(lambda: scene.reads(reader, ref))
 
 
-async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene) -> None:
+async def test_a_closed_idle_connection_is_replaced_without_failing_the_read(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     channels = []
 
@@ -235,7 +235,7 @@ async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene
     assert channels[0] is channels[1] is not channels[2]
 
 
-async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None:
+async def test_the_owner_serves_when_a_relay_fails_or_sends_wrong_data(scene: Scene) -> None:
     owner, relay, reader = await scene.group(1, 0, 0)
 
     async def refers(channel: MemberChannel, request: BlockRequest) -> bool:
@@ -246,9 +246,9 @@ async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None
     intercept(owner, refers)
     for answer in (None, gives_up_midway, FAULTS["noise"][0], dies):
         reader.peers.shunned.clear()
-        asked = intercept(relay, answer)
+        requests = intercept(relay, answer)
         assert await scene.reads(reader, scene.stored())
-        assert [request.op for request in asked] == [MemberOp.RELAY]
+        assert [request.op for request in requests] == [MemberOp.RELAY]
     assert owner.membership.key not in reader.peers.avoided
     assert owner.fetched_bytes == scene.object_bytes()
 
@@ -260,11 +260,11 @@ async def test_all_requests_of_a_read_share_one_timeout(scene: Scene, monkeypatc
 
     async def misleads(channel: MemberChannel, request: BlockRequest) -> bool:
         await let_pass_async(0.002, "the referral uses up time")
-        referral = says(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), relay.membership.key)
+        referral = sends_frame(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), relay.membership.key)
         return await (referral if request.op == MemberOp.FETCH else FAULTS["noise"][0])(channel, request)
 
     intercept(owner, misleads)
-    monkeypatch.setattr(reader.peers, "ask", lambda *given: (asks.append((given[1].op, given[-1])), ask(*given))[1])
+    monkeypatch.setattr(reader.peers, "ask", lambda *args: (asks.append((args[1].op, args[-1])), ask(*args))[1])
     assert not await scene.reads(reader, scene.stored())
     assert asks == [(op, asks[0][1]) for op in (MemberOp.FETCH, MemberOp.RELAY, MemberOp.DIRECT, MemberOp.FRESH)]
     assert list(reader.peers.avoided) == [owner.membership.key]
@@ -275,10 +275,14 @@ ENCODINGS = {"plain": (), "compressed": (Compression.LZ4,), "encrypted, and the 
 
 
 def forgeries(scene: Scene, ref: BlockRef, *encoding: Any) -> list[bytes]:
-    """With valid checksums: all of it forged; with the true hashes; with the true trailer, too, where its length allows."""
-    true = scene.held(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
+    """Return three forgeries of a block, made from an object with wrong contents and valid checksums.
+
+    The first has matching forged hashes, and the second has the genuine hashes. The third also has the genuine trailer, if its
+    length allows that.
+    """
+    genuine = scene.held(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
     forged = scene.encoded(ref, bytes(ref.size), *encoding)
-    return [scene.held(ref, forged), forged + true[-hashes_bytes(ref.size) :], forged[:100] + true[100:]]
+    return [scene.held(ref, forged), forged + genuine[-hashes_bytes(ref.size) :], forged[:100] + genuine[100:]]
 
 
 @pytest.mark.full
@@ -290,7 +294,7 @@ async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene
         ref = scene.stored(size, 0, b"true" * (size // 4), *ENCODINGS[name])
         for forged in forgeries(scene, ref, *ENCODINGS[name]):
             parts = parts_for(BlockRequest(MemberOp.FETCH, ref, None, 0, segments), getter(forged))
-            intercept(owner, sends(*parts))
+            intercept(owner, sends_data(*parts))
             assert await (reader.read(ref, None, 0, 1) if segments else reader.read_whole(ref, None)) is None
             reader.peers.avoided.pop(owner.membership.key).cancel()
 
@@ -301,7 +305,7 @@ async def test_a_plain_object_is_refused_on_an_encrypted_volume_even_with_its_di
     assert not await scene.reads(reader, scene.stored())
 
 
-async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_with_the_same_cache(scene: Scene) -> None:
+async def test_a_forged_put_never_reaches_a_reader_or_the_verified_cache(scene: Scene) -> None:
     owner, forger = await scene.group(1, 0)
     entry = owner.membership.members[owner.membership.key]
     for reader in (owner, forger):
@@ -319,17 +323,17 @@ async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_wit
 
 async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
-    asked, ref = intercept(owner), scene.stored()
+    requests, ref = intercept(owner), scene.stored()
     scene.digests[ref.slice] = b""
     assert [await member.read_whole(ref, FilePosition(1, 0)) for member in (owner, reader)] == [None, None]
     with pytest.raises(FsError, match="it has no digest"):
         await reader.warm(ref, FilePosition(1, 0))
-    assert (asked, owner.fetched_bytes) == ([], 0)
+    assert (requests, owner.fetched_bytes) == ([], 0)
 
 
-async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:
+async def test_a_non_member_is_rejected_even_with_a_copied_public_key_or_handshake(scene: Scene) -> None:
     owner, member = await scene.group(1, 0, is_encrypted=False)  # so that only the proofs protect it
-    asked, request = intercept(owner), BlockRequest(MemberOp.FETCH, scene.stored()).encode()
+    requests, request = intercept(owner), BlockRequest(MemberOp.FETCH, scene.stored()).encode()
     magic = handshake.MAGICS[False]
     hello = magic + member.membership.key + bytes(32)
     secret = member.membership.secret_with(entry_of(owner))
@@ -350,27 +354,27 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
         await channel.send(request)
         assert await is_closed(channel)
 
-    impatient(owner, silence_s=0.05)
-    for words in (b"GET / HTTP/1.1\r\n" * 9, b""):
+    set_timeouts(owner, silence_s=0.05)
+    for garbage in (b"GET / HTTP/1.1\r\n" * 9, b""):
         channel = connected(owner)
-        await channel.write(words)
+        await channel.write(garbage)
         assert await is_closed(channel)
     channel = connected(owner)
     await channel.write(magic, secrets.token_bytes(64))
     assert await channel.read(8) == magic
     assert await is_closed(channel)
-    assert [one.op for one in asked] == [MemberOp.PING]
+    assert [received.op for received in requests] == [MemberOp.PING]
 
 
-async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another_key(scene: Scene) -> None:
+async def test_a_reader_rejects_an_impostor_at_the_address_of_a_member(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     owner.membership.secret_with = lambda member: secrets.token_bytes(32)
-    asked = intercept(owner)
+    requests = intercept(owner)
     assert not await scene.reads(reader, scene.stored())
-    assert (asked, list(reader.peers.avoided)) == ([], [owner.membership.key])
+    assert (requests, list(reader.peers.avoided)) == ([], [owner.membership.key])
 
 
-async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_connections_cannot_crowd_out_members(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.group.listener._STRANGERS_MAX", 3)
     owner, reader = await scene.group(1, 0)
     strangers = []
@@ -383,8 +387,8 @@ async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pyt
         channel.close()
 
 
-async def test_displaced_strangers_keep_no_descriptor(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The listener waits for news of a key that it does not know, and does not watch the socket meanwhile."""
+async def test_evicted_unauthenticated_connections_leak_no_descriptor(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the listener waits for the leader to announce an unknown key, it does not watch the socket."""
     monkeypatch.setattr("keelfs.client.group.listener._STRANGERS_MAX", 3)
     [owner], strangers, waiting = await scene.group(1), [], []
     monkeypatch.setattr(owner.membership, "find", lambda *_: (waiting.append(asyncio.current_task()), forever())[1])
@@ -398,13 +402,16 @@ async def test_displaced_strangers_keep_no_descriptor(scene: Scene, monkeypatch:
         channel.close()
 
 
-async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+async def test_random_requests_from_a_member_do_not_break_the_owner(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     owner, member = await scene.group(1, 0)
     good, rng = scene.stored(), random.Random(0)
     entry = member.membership.members[owner.membership.key]
     for _ in range(400):
         ref = BlockRef(
-            *(rng.choice((own, own, own, 0, most)) for own, most in zip(good, (2**64 - 1, 2**32 - 1, 2**32 - 1), strict=True))
+            *(
+                rng.choice((valid, valid, valid, 0, maximum))
+                for valid, maximum in zip(good, (2**64 - 1, 2**32 - 1, 2**32 - 1), strict=True)
+            )
         )
         request = BlockRequest(rng.randrange(12), ref, None, *(rng.choice((0, 0, 1, 7, 8, 65535)) for _ in range(2)))
         has_data = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.FRESH, MemberOp.RELAY, MemberOp.COPY)

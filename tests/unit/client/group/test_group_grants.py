@@ -23,12 +23,14 @@ from tests.kit.servers.stream_peer import Peer, ino_of
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3
 from tests.kit.waiting import until
-from tests.unit.client.group.group_scene import BLOCK, Scene, impatient, staged
+from tests.unit.client.group.group_scene import BLOCK, Scene, set_timeouts, staged
 
 
-async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, FilePosition]:
-    """A block that is shared by one file in each directory, and the first file."""
-    number, size, inodes = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id, 1000 * len(parents), []
+async def shared_block(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, FilePosition]:
+    """Create a file in each directory, all sharing one block. Return the block and its position in the first file."""
+    number = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
+    size = 1000 * len(parents)
+    inodes = []
     for at, parent in enumerate(parents):
         inodes.append(ino_of(await admin.create(b"%d" % admin.seq, parent)))
         part = pb.NewSlice(slice=number, size=size, off=1000 * at, len=1000, joins=at > 0)
@@ -38,7 +40,9 @@ async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Fil
 
 @pytest.mark.full
 @pytest.mark.parametrize("access", ["direct", "presigned"])
-async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_owner_serves_only_blocks_that_the_grant_allows(
+    home: Path, access: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with StrictS3().running() as bucket:
@@ -50,9 +54,9 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
             team, other = await mkdir(admin, b"team"), await mkdir(admin, b"other")
             await scene.site.grant("team", path=b"team")
             owner, member = await scene.group(1, 0, identity="team", path="team")
-            own, own_pack = await files(scene, admin, team), await files(scene, admin, team, team)
-            foreign, mixed_pack = await files(scene, admin, other), await files(scene, admin, team, other)
-            assert [await scene.reads(member, *one) for one in (own, own_pack)] == [True, True]
+            own, own_pack = await shared_block(scene, admin, team), await shared_block(scene, admin, team, team)
+            foreign, mixed_pack = await shared_block(scene, admin, other), await shared_block(scene, admin, team, other)
+            assert [await scene.reads(member, *ref_and_place) for ref_and_place in (own, own_pack)] == [True, True]
 
             assert owner.holdings is not None
             entry = member.membership.members[owner.membership.key]
@@ -74,7 +78,7 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
             assert not member.peers.avoided
 
 
-async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Path) -> None:
+async def test_an_owner_serves_a_snapshot_block_only_if_the_snapshot_is_in_the_grant(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         admin = await scene.served.peer()
         team = await mkdir(admin, b"team")
@@ -82,13 +86,13 @@ async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Pat
         owner, member = await scene.group(1, 0, identity="team", path="team")
         entry = member.membership.members[owner.membership.key]
         for top in (team, admin.root):
-            ref, live = await files(scene, admin, top)
+            ref, live = await shared_block(scene, admin, top)
             number = (await admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"v1"))).snapshot
             ino_of(await admin.change(setattr=pb.SetAttr(ino=live.ino, valid=SetAttrValid.SIZE)))
-            then = FilePosition(namespace.number_in(catalog.slot_of(number), live.ino), 0)
+            in_snapshot = FilePosition(namespace.number_in(catalog.slot_of(number), live.ino), 0)
             answers = [
-                await member.peers.ask(entry, BlockRequest(MemberOp.DIRECT, ref, one), Transfer(2 * BLOCK))
-                for one in (live, then)
+                await member.peers.ask(entry, BlockRequest(MemberOp.DIRECT, ref, position), Transfer(2 * BLOCK))
+                for position in (live, in_snapshot)
             ]
             assert answers == [False, top == team]
 
@@ -101,11 +105,12 @@ async def test_tenants_do_not_share_a_group(home: Path) -> None:
         for identity in ("reader", "writer"):
             member = await scene.join("same directory", identity=identity)
             assert len(member.membership.members) == 1
-        assert len(os.listdir(home / "same directory/blocks")) == 1  # where fsck looks; all that members send is verified
+        # They share the directory that fsck checks. This is safe, because all data from members is verified.
+        assert len(os.listdir(home / "same directory/blocks")) == 1
 
 
 @pytest.mark.full
-async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
+async def test_the_key_of_a_revoked_member_is_rejected(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         for name in ("stays", "goes", "narrowed"):
             await scene.site.grant(name)
@@ -119,6 +124,6 @@ async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
         await scene.site.revoke("goes")
         await scene.site.grant("narrowed", mode=Mode.READ_ONLY)
         await until(lambda: len(owner.membership.members) == 1 and narrowed.membership.has_left.is_set())
-        impatient(owner, silence_s=0.05)
+        set_timeouts(owner, silence_s=0.05)
         for former in (revoked, narrowed):
             assert await former.peers.ask(entry, BlockRequest(MemberOp.DIRECT, ref), Transfer(2 * BLOCK)) is False

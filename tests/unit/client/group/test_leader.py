@@ -1,4 +1,4 @@
-"""The leader's table of members, with streams that lead nowhere and a clock of the test's own."""
+"""The leader's table of cache group members, tested with unconnected streams and a fake clock."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def entry(number: int) -> pb.GroupMember:
     return pb.GroupMember(key=number.to_bytes(32), host="10.0.0.1", port=1 + number, weight=1, seed=number)
 
 
-def told(stream: Stream) -> list[pb.GroupChange]:
+def take_announcements(stream: Stream) -> list[pb.GroupChange]:
     notes = [note for raw in stream.gather() for note in pb.ServerFrame.FromString(raw).notifications]
     return [pb.GroupChange.FromString(note.group_changed) for note in notes]
 
@@ -38,17 +38,17 @@ class Leader:
         return stream
 
     async def announce(self, after_s: float = 2.0) -> None:
-        """Let pending announcements go out, and time pass."""
+        """Let pending announcements be sent, then advance the fake clock by `after_s`."""
         await let_pass_async(0.001, "their timers are due before this one")
         self.now_s += after_s
 
 
 @pytest.mark.full
-async def test_a_thousand_members_get_changes_only_and_nothing_after_a_failover() -> None:
+async def test_members_get_incremental_updates_and_none_after_a_failover() -> None:
     leader = Leader()
     streams = [leader.join(number) for number in range(1000)]
     await leader.announce()
-    [whole] = told(streams[0])
+    [whole] = take_announcements(streams[0])
     assert len(whole.joined) == 1000
     for stream in streams:
         stream.drop_unsent()
@@ -59,7 +59,7 @@ async def test_a_thousand_members_get_changes_only_and_nothing_after_a_failover(
     leader.groups.drop_session(999)
     leader.join(1000)
     await leader.announce()
-    [change] = told(streams[0])
+    [change] = take_announcements(streams[0])
     assert (change.whole, list(change.joined), list(change.left)) == (False, [entry(1000)], [entry(999).key])
 
     successor, streams = Leader(), []
@@ -75,53 +75,53 @@ async def test_a_new_leader_drops_members_that_do_not_return() -> None:
     leader = Leader()
     old, new = leader.join(1, known=7), leader.join(2)
     await leader.announce(SETTLING_S)
-    assert (len(told(old)), len(told(new))) == (0, 1)
+    assert (len(take_announcements(old)), len(take_announcements(new))) == (0, 1)
     leader.groups.sweep()
     await leader.announce()
-    assert [(change.whole, len(change.joined)) for change in told(old)] == [(True, 2)]
+    assert [(change.whole, len(change.joined)) for change in take_announcements(old)] == [(True, 2)]
 
 
-async def test_a_member_outlasts_its_stream_only_briefly() -> None:
+async def test_a_disconnected_member_is_removed_unless_it_returns_in_time() -> None:
     leader = Leader()
     witness, returning, gone = (leader.join(number) for number in range(3))
     await leader.announce()
-    [whole] = told(witness)
+    [whole] = take_announcements(witness)
     returning.end(GONE)
     gone.end(GONE)
     leader.groups.sweep()
     leader.join(1, whole.digest)
     await leader.announce(GRACE_S)
-    assert told(witness) == []
+    assert take_announcements(witness) == []
     leader.groups.sweep()
     await leader.announce()
-    assert [list(change.left) for change in told(witness)] == [[entry(2).key]]
+    assert [list(change.left) for change in take_announcements(witness)] == [[entry(2).key]]
 
 
 async def test_a_member_cannot_take_the_key_of_another_to_hide_its_own_revocation() -> None:
     leader = Leader()
     victim, _ = leader.join(1), leader.join(2)
     await leader.announce()
-    told(victim)
+    take_announcements(victim)
     with pytest.raises(FsError, match="has this key"):
         leader.join(3, member=entry(1))
     leader.groups.drop_session(2)
     await leader.announce()
-    assert [list(change.left) for change in told(victim)] == [[entry(2).key]]
+    assert [list(change.left) for change in take_announcements(victim)] == [[entry(2).key]]
     victim.end(GONE)
     leader.join(3, member=entry(1))  # the same process with a new session
     assert (leader.groups.of_session(1), leader.groups.of_session(3)) == (("", 0), ("g", 1))
 
 
-async def test_members_hear_of_a_revocation_even_if_the_digests_of_its_entries_cancel_out() -> None:
+async def test_a_revocation_is_announced_even_if_the_membership_digest_is_unchanged() -> None:
     leader = Leader()
     victim = leader.join(0)
     await leader.announce()
-    digest = told(victim)[0].digest
+    digest = take_announcements(victim)[0].digest
     basis: dict[int, tuple[int, set[int]]] = {}  # Gaussian elimination, over what each entry changes in the digest
     for number in range(1, 66):
         leader.join(number)
         await leader.announce()
-        before, digest = digest, told(victim)[0].digest
+        before, digest = digest, take_announcements(victim)[0].digest
         rest, chosen = before ^ digest, {number}
         while rest.bit_length() in basis:
             other, others = basis[rest.bit_length()]
@@ -132,18 +132,20 @@ async def test_members_hear_of_a_revocation_even_if_the_digests_of_its_entries_c
     for number in chosen:
         leader.groups.drop_session(number)
     await leader.announce()
-    assert [set(change.left) for change in told(victim)] == [{entry(number).key for number in chosen}]
+    assert [set(change.left) for change in take_announcements(victim)] == [{entry(number).key for number in chosen}]
 
 
 async def test_a_session_that_keeps_changing_its_key_does_not_inflate_announcements() -> None:
     leader = Leader()
     witness, _ = leader.join(0), leader.join(1)
     await leader.announce()
-    told(witness)
+    take_announcements(witness)
     for number in range(2, 100):
         leader.join(1, member=entry(number))
     await leader.announce()
-    assert [(list(change.joined), list(change.left)) for change in told(witness)] == [([entry(99)], [entry(1).key])]
+    assert [(list(change.joined), list(change.left)) for change in take_announcements(witness)] == [
+        ([entry(99)], [entry(1).key])
+    ]
 
 
 READER: dict[str, Any] = {"mode": Mode.READ_ONLY}
@@ -166,7 +168,7 @@ USER: dict[str, Any] = {"users": (1,), "groups": (1,)}
         (USER, USER | {"groups": (2,)}, False),
     ],
 )
-async def test_only_sessions_that_may_trust_each_other_share(
+async def test_only_sessions_that_may_trust_each_other_share_a_group(
     first: dict[str, Any], second: dict[str, Any], share: bool
 ) -> None:
     leader = Leader()
@@ -184,7 +186,7 @@ async def test_an_invalid_member_is_refused(wrong: dict[str, Any]) -> None:
         Leader().join(1, member=member)
 
 
-async def test_an_identity_leaves_places_in_a_group_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_identity_cannot_fill_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.data.cache_groups.MEMBERS_MAX", 100)
     leader = Leader()
     for number in range(1, 37):

@@ -1,4 +1,4 @@
-"""How long a read waits for members, by a clock of the test's own. The timeout is 2 s."""
+"""How long a read waits for other members, tested with a fake clock and a timeout of 2 s."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_read_waits_one_timeout_unless_the_store_is_slow_for_this_process_too(
     assert reader.peer_timeout.due_s(0) == 2
 
 
-def test_the_wait_grows_with_a_fetch_that_is_under_way() -> None:
+def test_the_peer_timeout_grows_while_a_slow_store_fetch_is_in_progress() -> None:
     reader = Reader()
     with reader.peer_timeout.own_fetch(REF):
         for reader.now_s in (2, 4, 8):
@@ -54,7 +54,7 @@ def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
     assert reader.blamed == [OWNER]
 
 
-def test_the_time_of_read_ahead_counts_from_when_a_program_needs_the_block() -> None:
+def test_the_read_ahead_timeout_starts_when_a_program_needs_the_block() -> None:
     """Otherwise the readers of a busy group would turn to the store although no program waits."""
     reader = Reader()
     with reader.peer_timeout.read_ahead(REF):

@@ -1,4 +1,4 @@
-"""The rules that need no connection: who owns a block, who relays it, and the options."""
+"""Cache group logic that needs no connection: block placement, relay trees and options."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ def members(*weights: int) -> list[CacheMember]:
     return [CacheMember(bytes([at]), "", 1, weight, random.Random(at).getrandbits(64)) for at, weight in enumerate(weights)]
 
 
-def owners(some: list[CacheMember]) -> list[CacheMember]:
-    placement = BlockPlacement(some)
+def owners(group: list[CacheMember]) -> list[CacheMember]:
+    placement = BlockPlacement(group)
     return [placement.ranked(ref)[0] for ref in BLOCKS]
 
 
-def test_shares_follow_the_weights_in_any_order() -> None:
-    some = members(10, 10, 20, 60, 0)
-    shares = Counter(owners(some))
-    assert [shares[one] / len(BLOCKS) for one in some] == pytest.approx([0.1, 0.1, 0.2, 0.6, 0], rel=0.12)
-    assert owners(some[::-1]) == owners(some)
+def test_placement_is_proportional_to_weight_and_independent_of_member_order() -> None:
+    group = members(10, 10, 20, 60, 0)
+    shares = Counter(owners(group))
+    assert [shares[member] / len(BLOCKS) for member in group] == pytest.approx([0.1, 0.1, 0.2, 0.6, 0], rel=0.12)
+    assert owners(group[::-1]) == owners(group)
     assert BlockPlacement(members(0)).ranked(BLOCKS[0]) == ()
 
 
-def test_a_member_takes_and_gives_up_only_its_own_share() -> None:
+def test_adding_a_member_moves_only_its_own_share_of_blocks() -> None:
     eight = members(*[1] * 8)
     moved = [(ref, old, new) for ref, old, new in zip(BLOCKS, owners(eight[:7]), owners(eight), strict=True) if old != new]
     assert len(moved) / len(BLOCKS) == pytest.approx(1 / 8, rel=0.12)
@@ -53,7 +53,7 @@ def test_a_thousand_members_form_a_shallow_tree() -> None:
     assert (max(children.values()), max(depths.values())) == (FANOUT, 5)
 
 
-async def test_lingering_blocks_have_a_limit_but_work_under_way_stays() -> None:
+async def test_the_limit_on_lingering_blocks_evicts_no_transfer_in_progress() -> None:
     lingering, refs = Lingering[int](MemoryShare(100, BlockMemory(1000))), [BlockRef(number, 0, 50) for number in range(4)]
     for ref in refs:
         lingering.begin(ref, ref.slice)
@@ -74,14 +74,14 @@ def test_the_seed_is_not_written_through_a_symbolic_link(tmp_path: Path) -> None
     assert not (tmp_path / "nologin").exists()
 
 
-def test_the_options() -> None:
-    def given(name: str, weight: int | None, listen: str, cache_bytes: int, timeout_s: float = 2) -> GroupSettings | None:
+def test_group_options_are_parsed_and_validated() -> None:
+    def parse(name: str, weight: int | None, listen: str, cache_bytes: int, timeout_s: float = 2) -> GroupSettings | None:
         return GroupSettings.given(name, weight, listen, timeout_s, cache_bytes)
 
-    assert given("", None, "", 1) is None
-    assert given("g", None, "", 1) == GroupSettings("g", 1, None, 2, 16, 0.2)
-    assert given("g", None, "[::1]", 0) == GroupSettings("g", 0, Address("::1", 0), 2, 16, 0.2)
-    assert given("g", 0, "h:7", 1 << 40, 10) == GroupSettings("g", 0, Address("h", 7), 10, 80, 1)
-    for wrong in (("", 1, "", 1), ("", None, "h", 1), ("a/b", None, "", 1), ("g", 1, "", 0), ("g", 1, "", 1, 0)):
+    assert parse("", None, "", 1) is None
+    assert parse("g", None, "", 1) == GroupSettings("g", 1, None, 2, 16, 0.2)
+    assert parse("g", None, "[::1]", 0) == GroupSettings("g", 0, Address("::1", 0), 2, 16, 0.2)
+    assert parse("g", 0, "h:7", 1 << 40, 10) == GroupSettings("g", 0, Address("h", 7), 10, 80, 1)
+    for invalid_args in (("", 1, "", 1), ("", None, "h", 1), ("a/b", None, "", 1), ("g", 1, "", 0), ("g", 1, "", 1, 0)):
         with pytest.raises(ClientError):
-            given(*wrong)
+            parse(*invalid_args)

@@ -1,4 +1,4 @@
-"""Healthy groups: each block leaves the store once."""
+"""Healthy groups: each block is fetched from the store only once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.kit.client.keyrings import changed, keyring_of
 from tests.kit.servers.mirrored import copied, equal
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import let_pass_async, until
-from tests.unit.client.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
+from tests.unit.client.group.group_scene import BLOCK, LONG_TIMEOUTS, Scene, forever, intercept, set_timeouts
 
 PLACE = FilePosition(1, 0)
 KEY = bytes(range(32))
@@ -80,7 +80,7 @@ async def test_a_small_read_finds_a_data_key_that_was_added_after_the_mount_bega
         assert await scene.reads(reader, ref)
 
 
-async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_members_relay_a_block_while_still_receiving_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, *readers = await scene.group(1, *[0] * (FANOUT + 3))
     ref, rest_may_follow, copies = scene.stored(), asyncio.Event(), []
     data = scene.held(ref, scene.encoded(ref, scene.payloads[ref]))
@@ -104,12 +104,12 @@ async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monke
 
 async def test_a_reader_connects_to_each_new_owner_before_it_reads(scene: Scene) -> None:
     first, reader = await scene.group(1, 0)
-    asked = intercept(first)
+    requests = intercept(first)
     reader.peers.connect_ahead()
     [second] = await scene.group(1)
     keys = {first.membership.key, second.membership.key}
     await until(lambda: {key for key, idle in reader.peers._idle.items() if idle} == keys)  # noqa: SLF001
-    assert [request.op for request in asked] == [MemberOp.PING]
+    assert [request.op for request in requests] == [MemberOp.PING]
 
 
 async def test_a_new_member_takes_its_blocks_from_the_former_owner(scene: Scene) -> None:
@@ -125,9 +125,9 @@ async def test_a_new_member_takes_its_blocks_from_the_former_owner(scene: Scene)
 
 
 @pytest.mark.full
-async def test_written_blocks_reach_their_owners_before_the_writer_ends(scene: Scene) -> None:
+async def test_written_blocks_reach_their_owners_before_the_writer_exits(scene: Scene) -> None:
     writer, owner, reader = await scene.group(0, 1, 0)
-    for number in range(1, 80):  # more than may be on their way at once
+    for number in range(1, 80):  # more than may be in flight at once
         ref = BlockRef(number, 0, 1000 if number > 2 else BLOCK)
         data = scene.held(ref, scene.written(ref, bytes([number]) * ref.size))
         await writer.offer(ref, [data[:10], data[10:]])
@@ -139,16 +139,16 @@ async def test_written_blocks_reach_their_owners_before_the_writer_ends(scene: S
 
 async def test_a_writer_does_not_wait_long_for_a_stuck_owner(scene: Scene) -> None:
     writer, owner = await scene.group(0, 1)
-    asked = intercept(owner, forever)
-    writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)  # its connections keep the long ones
+    requests = intercept(owner, forever)
+    writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)  # its connections keep the long timeouts
     for number in range(1, 200):
         await writer.offer(BlockRef(number, 0, 1), [b"x"])
-    at_once = writer.memory.offers.limit_bytes >> 20
-    await until(lambda: len(asked) >= at_once)
-    assert max(request.ref.slice for request in asked) == at_once
+    in_flight_max = writer.memory.offers.limit_bytes >> 20
+    await until(lambda: len(requests) >= in_flight_max)
+    assert max(request.ref.slice for request in requests) == in_flight_max
 
 
-async def test_warm_check_and_evict(scene: Scene) -> None:
+async def test_any_member_can_warm_check_and_evict_a_block(scene: Scene) -> None:
     owner, other = await scene.group(1, 0)
     for member in (owner, other):
         ref = scene.stored()
@@ -164,10 +164,10 @@ async def test_warm_check_and_evict(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["owner", "other"])
-async def test_only_a_warm_up_that_a_user_asks_for_evicts_an_owner_s_working_set(scene: Scene, asker: int) -> None:
+async def test_only_an_explicit_warm_up_evicts_the_working_set_of_an_owner(scene: Scene, asker: int) -> None:
     member = (await scene.group(1, 0, cache_bytes=5 * BLOCK // 2))[asker]
     loader = GroupLoader(member, 0, DataSettings("vol", BLOCK), LoopClock())
-    older, newer, guessed = refs = [scene.stored() for _ in range(3)]
+    older, newer, prefetched = refs = [scene.stored() for _ in range(3)]
 
     def start(ref: BlockRef, *, is_requested: bool) -> Any:
         return loader.start(SimpleNamespace(ref=ref, place=PLACE), is_requested=is_requested)
@@ -176,12 +176,12 @@ async def test_only_a_warm_up_that_a_user_asks_for_evicts_an_owner_s_working_set
         assert await scene.reads(member, ref)
         await until(lambda: scene.files(ref))  # noqa: B023
     with pytest.raises(FsError, match="no room"):
-        await (await start(guessed, is_requested=False))
+        await (await start(prefetched, is_requested=False))
     assert [bool(scene.files(ref)) for ref in refs] == [True, True, False]
 
-    assert not await (await start(older, is_requested=True))  # it is there, and counts as reused from now on
-    await start(guessed, is_requested=False)  # the request must not share this refusal
-    assert await (await start(guessed, is_requested=True))
+    assert not await (await start(older, is_requested=True))  # already cached, and now marked as reused
+    await start(prefetched, is_requested=False)  # this refusal must not also fail the explicit warm-up below
+    assert await (await start(prefetched, is_requested=True))
     assert [bool(scene.files(ref)) for ref in refs] == [True, False, True]
 
 
@@ -191,13 +191,13 @@ async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monke
     never, sent, send = asyncio.get_running_loop().create_future(), [], MemberChannel.send
     monkeypatch.setattr(owner.holdings, "load", lambda *_: BlockLoad(never, never))
     monkeypatch.setattr(MemberChannel, "send", lambda channel, *parts: (sent.append(parts[0]), send(channel, *parts))[1])
-    impatient(owner, silence_s=0.01)
+    set_timeouts(owner, silence_s=0.01)
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(lambda: sent.count(WAIT) > 3)
     never.set_result(None)
     assert not await reading
     never = asyncio.get_running_loop().create_future()
-    impatient(owner, deadline_s=60.01)
+    set_timeouts(owner, deadline_s=60.01)
     assert not await scene.reads(reader, scene.stored())
     assert not reader.peers.avoided
 
@@ -220,19 +220,19 @@ async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene
         reading = reader.peers.ask(
             reader.membership.members[owner.membership.key],
             BlockRequest(MemberOp.HOLDS, ref),
-            since_s=clock() - PATIENT.silence_s + 0.02,
+            since_s=clock() - LONG_TIMEOUTS.silence_s + 0.02,
         )
         assert await reading is True
 
 
-async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Scene) -> None:
+async def test_members_keep_sharing_while_the_server_is_down_and_rejoin_afterwards(scene: Scene) -> None:
     _, reader = await scene.group(1, 0)
     await scene.served.server.stop()
     assert await scene.reads(reader, scene.stored())
-    async with serving(scene.home / "data", volume=False, listen=scene.served.listen) as again:
-        leader = again.server.leader_state
+    async with serving(scene.home / "data", volume=False, listen=scene.served.listen) as restarted:
+        leader = restarted.server.leader_state
         assert leader is not None
-        await until(lambda: [leader.tables.groups.of_session(one.id) for one in leader.sessions] == [("g", 2)] * 2)
+        await until(lambda: [leader.tables.groups.of_session(session.id) for session in leader.sessions] == [("g", 2)] * 2)
         await scene.close()
 
 
@@ -249,26 +249,28 @@ async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_two_hundred_members_ask_for_one_block_at_once(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_block_read_by_two_hundred_members_is_fetched_once_and_relayed(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 60)  # one process does the work of all
     monkeypatch.setattr("keelfs.client.group.answers._WAVE_S", 60)
     monkeypatch.setattr("keelfs.client.group.answers._DRAIN_S", 60)
     [owner], ref = await scene.group(1), scene.stored(300_000)
     url, data = VolumeUrl.parse(f"keel://{scene.served.listen}/vol"), DataSettings("vol", BLOCK, uuid=scene.objects.uuid)
     metas = [await MetaClient.connect(url, "member") for _ in range(200)]
-    readers = [CacheGroup(replace(PATIENT, weight=0), 0, meta, None, data, None) for meta in metas]
+    readers = [CacheGroup(replace(LONG_TIMEOUTS, weight=0), 0, meta, None, data, None) for meta in metas]
     for reader in readers:
         reader.digests = owner.digests
     try:
         await asyncio.gather(*(reader.start() for reader in readers))
-        await until(lambda: all(len(one.membership.members) == 201 for one in readers))
-        asked = [intercept(one) for one in (owner, *readers)]
+        await until(lambda: all(len(member.membership.members) == 201 for member in readers))
+        requests_by_member = [intercept(member) for member in (owner, *readers)]
         assert all(await asyncio.gather(*(scene.reads(reader, ref) for reader in readers)))
     finally:
         for reader in readers:
             await reader.close()
         await asyncio.gather(*(meta.close() for meta in metas))
-    relayed = [len(requests) for requests in asked[1:]]
+    relayed = [len(requests) for requests in requests_by_member[1:]]
     print(f"relayed {sum(relayed)} of 200")
     assert owner.fetched_bytes == scene.object_bytes()
     assert max(relayed) <= FANOUT

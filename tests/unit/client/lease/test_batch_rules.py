@@ -1,4 +1,4 @@
-"""Which changes a batch takes, and who waits for it. No service is needed."""
+"""Which changes a batch accepts, and which calls must wait for it. No service is needed."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def change(**fields: Any) -> tuple[pb.Request, str, bytes]:
 
 
 def test_a_batch_takes_only_what_its_request_can_express() -> None:
-    made = batch.Batch(1, 0.0)
-    assert made.take(*create(1))
+    open_batch = batch.Batch(1, 0.0)
+    assert open_batch.take(*create(1))
     for unfit in (
         create(2, mode=0o4755),
         create(2, cred={"groups": [2**31] * 20_000}),
@@ -42,35 +42,40 @@ def test_a_batch_takes_only_what_its_request_can_express() -> None:
         change(valid=FATTR_MODE, mode=0o2755),
         change(valid=FATTR_MODE, cred={"uid": 7}),
     ):
-        assert not made.take(*unfit), unfit[0]
-    assert [made.take(*one) for one in (create(2), change(valid=FATTR_MODE), commit(1), commit(1))] == [True, True, True, False]
+        assert not open_batch.take(*unfit), unfit[0]
+    assert [open_batch.take(*arguments) for arguments in (create(2), change(valid=FATTR_MODE), commit(1), commit(1))] == [
+        True,
+        True,
+        True,
+        False,
+    ]
 
 
-def test_nothing_is_folded_into_a_file_after_its_rename() -> None:
+def test_a_batch_merges_no_change_into_a_file_after_its_rename() -> None:
     """The rename would then come last, and set the ctime back."""
-    made = batch.Batch(1, 0.0)
-    assert made.take(*create(1))
-    assert made.take(pb.Request(rename=pb.Rename(), expected_inodes=[1]), "rename", ATTR)
-    assert not made.take(*commit(1))
-    assert not made.take(*change(valid=FATTR_MODE))
+    open_batch = batch.Batch(1, 0.0)
+    assert open_batch.take(*create(1))
+    assert open_batch.take(pb.Request(rename=pb.Rename(), expected_inodes=[1]), "rename", ATTR)
+    assert not open_batch.take(*commit(1))
+    assert not open_batch.take(*change(valid=FATTR_MODE))
 
 
-def test_too_much_spilled_data_goes_as_single_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = batch.Batch(1, 0.0)
-    assert made.take(*create(1))
-    assert made.take(*commit(1, spills=True))
-    assert made.request() is not None
+def test_a_batch_with_too_much_spilled_data_is_sent_as_single_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    open_batch = batch.Batch(1, 0.0)
+    assert open_batch.take(*create(1))
+    assert open_batch.take(*commit(1, spills=True))
+    assert open_batch.request() is not None
     monkeypatch.setattr(batch, "INLINE_MAX", 1)
-    assert made.request() is None
+    assert open_batch.request() is None
 
 
-async def test_creates_wait_for_a_commit_that_has_split_another_file() -> None:
-    made = batcher.Batcher(mock.Mock(), reached := mock.Mock(), mock.Mock())
-    made.add(*create(1), 1, True)
-    made.seal()
-    made.add(*create(2), 2, True)
-    assert made.add(*commit(1), 3, True) is None
-    assert made.before_create() is reached.return_value
+async def test_creates_wait_for_a_commit_sent_separately_from_its_create() -> None:
+    journal_batcher = batcher.Batcher(mock.Mock(), reached := mock.Mock(), mock.Mock())
+    journal_batcher.add(*create(1), 1, True)
+    journal_batcher.seal()
+    journal_batcher.add(*create(2), 2, True)
+    assert journal_batcher.add(*commit(1), 3, True) is None
+    assert journal_batcher.before_create() is reached.return_value
     reached.assert_called_once_with(3)
 
 
@@ -80,8 +85,8 @@ async def test_no_batch_begins_during_a_replay() -> None:
 
 async def test_the_last_close_seals_an_old_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "GROW_S", 0)
-    made = batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock())
-    assert made.add(*create(1), 1, True) is not None
-    assert made.before_name_change([1]) is None  # the rename of an open file does not wait for its close
-    made.released(1)
-    assert made.batch is None
+    journal_batcher = batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock())
+    assert journal_batcher.add(*create(1), 1, True) is not None
+    assert journal_batcher.before_name_change([1]) is None  # the rename of an open file does not wait for its close
+    journal_batcher.released(1)
+    assert journal_batcher.batch is None

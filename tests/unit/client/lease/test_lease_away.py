@@ -1,4 +1,4 @@
-"""A mount that was away for longer than its session lives: all its changes arrive, in order and once (invariant L7)."""
+"""A mount that is disconnected until its session expires still delivers all its changes, in order and once (invariant L7)."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ DATA = bytes(range(256)) * 40
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path) as made:
-        await made.one.mkdir("d")
-        await made.one.write("d/old", DATA)
-        await made.one.sync()
-        yield made
+    async with scene(tmp_path) as mounts:
+        await mounts.one.mkdir("d")
+        await mounts.one.write("d/old", DATA)
+        await mounts.one.sync()
+        yield mounts
 
 
 async def test_closed_files_arrive_after_the_session_has_expired(both: Scene) -> None:
@@ -56,7 +56,7 @@ async def test_changes_whose_answers_were_lost_are_applied_once(both: Scene) -> 
     assert await both.two.read("d/moved") == b"once"
 
 
-async def test_an_open_file_keeps_its_written_data_and_loses_its_lock(both: Scene) -> None:
+async def test_an_open_file_keeps_its_data_but_loses_its_lock_when_the_session_expires(both: Scene) -> None:
     fs, lock = both.one.fs, LockRange(7, 1, 1, 0, 2**63 - 1, 0)
     attr, opened = await answer(fs.io.create(fs.root, b"open", 0o644, 0, os.O_RDWR, USER))
     await write(fs, attr.ino, opened.fh, 0, DATA)
@@ -72,7 +72,7 @@ async def test_an_open_file_keeps_its_written_data_and_loses_its_lock(both: Scen
         await write(fs, ino, locked.fh, 0, b"without the lock")
 
 
-async def test_a_session_that_stays_dormant_is_closed_in_the_end(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_that_stays_dormant_is_eventually_closed(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     session, server = both.one.meta.session_id, both.harness.server
     async with both.away():
         await both.expire()
@@ -83,7 +83,7 @@ async def test_a_session_that_stays_dormant_is_closed_in_the_end(both: Scene, mo
     await until(lambda: both.one.meta.session_id not in (0, session))
 
 
-def test_an_identity_with_many_dormant_sessions_pushes_out_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_identity_with_many_dormant_sessions_evicts_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dormant, "WEIGHT_MAX", 4 * dormant.SESSION_WEIGHT)
     table = dormant.DormantSessions()
     for number, (identity, root) in enumerate([("a", 1), ("b", 2), ("b", 3), ("b", 3), ("b", 3)], 1):

@@ -1,4 +1,4 @@
-"""What a mount does itself in the directories that it holds (fuseclient/lease), and when it asks or waits for the service."""
+"""Which requests a mount handles locally in its leased directories, and when it asks or waits for the service."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.kit.logs import capture_logs
 ACL = acl_text.ACCESS.encode()
 
 
-class Held:
-    """A mount that holds the directory `top` with the file `file`."""
+class Leaseholder:
+    """A mount that has a lease on the directory `top`, which contains the file `file`."""
 
     def __init__(self, meta: LocalMeta, fs: FileSystem) -> None:
         self.meta = meta
@@ -42,27 +42,27 @@ class Held:
         return await self.meta.read(pb.Request(**operation))
 
     async def written(self) -> None:
-        """Everything is answered."""
+        """Wait until the service has answered all write-back changes."""
         if (settled := self.meta.settled()) is not None:
             await settled
 
 
 @pytest.fixture
-async def held() -> Held:
+async def held() -> Leaseholder:
     meta = LocalMeta(leases=True)
-    made = Held(meta, mount(meta))
-    meta.router.journal.set_aside_in(enable_set_aside(meta, made.fs.cache.data, made.fs, SetAsideList("/mnt")))
-    made.top = (await made.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
-    made.file = await make(made.fs, made.top, b"file")
-    await made.written()
+    leaseholder = Leaseholder(meta, mount(meta))
+    meta.router.journal.set_aside_in(enable_set_aside(meta, leaseholder.fs.cache.data, leaseholder.fs, SetAsideList("/mnt")))
+    leaseholder.top = (await leaseholder.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
+    leaseholder.file = await make(leaseholder.fs, leaseholder.top, b"file")
+    await leaseholder.written()
     assert len(meta.router.state.directories) == 1
-    return made
+    return leaseholder
 
 
-# --- what is known here -----------------------------------------------------------------------------------------------------
+# --- local operations -----------------------------------------------------------------------------------------------------
 
 
-async def test_access_control_lists_work_under_a_lease(held: Held) -> None:
+async def test_access_control_lists_work_under_a_lease(held: Leaseholder) -> None:
     value = acl_text.to_bytes("u::rw-,u:1000:rwx,g::r--,m::rwx,o::---")
     with pytest.raises(FsError, match="ENODATA"):
         await held.read(getxattr=pb.GetXattr(ino=held.file, name=ACL))
@@ -71,7 +71,7 @@ async def test_access_control_lists_work_under_a_lease(held: Held) -> None:
     assert len(held.meta.router.state.directories)
 
 
-async def test_reads_move_the_access_time_under_a_lease(held: Held) -> None:
+async def test_reads_update_atime_under_a_lease(held: Leaseholder) -> None:
     before = times_of(Attr((await held.read(getattr=pb.GetAttr(ino=held.file))).attr))[0]
     await held.change(setattr=pb.SetAttr(ino=held.file, valid=16, atime_ns=NS))
     await held.change(note_reads=pb.NoteReads(inodes=[held.file], atime_ns=before))
@@ -79,81 +79,81 @@ async def test_reads_move_the_access_time_under_a_lease(held: Held) -> None:
     assert held.meta.inode(held.file).atime_ns == before
 
 
-async def test_a_removed_file_that_is_open_can_be_used_under_a_lease(held: Held) -> None:
+async def test_a_removed_file_that_is_open_can_be_used_under_a_lease(held: Leaseholder) -> None:
     attr, opened = await held.fs.io.create(held.top, b"short-lived", 0o644, 0, os.O_RDWR, USER)
     held.meta.holding = True  # the service is slow
     await held.change(unlink=pb.Unlink(parent=held.top, name=b"short-lived"))
-    asking = asyncio.ensure_future(held.read(getattr=pb.GetAttr(ino=attr.ino)))
+    getattr_task = asyncio.ensure_future(held.read(getattr=pb.GetAttr(ino=attr.ino)))
     await asyncio.sleep(0)
-    assert not asking.done()
+    assert not getattr_task.done()
     held.meta.holding = False
     held.meta.deliver()
-    assert Attr((await asking).attr).fields.nlink == 0
+    assert Attr((await getattr_task).attr).fields.nlink == 0
     await held.change(setattr=pb.SetAttr(ino=attr.ino, valid=8, size=10))
     held.fs.locks.release(attr.ino, opened.fh)
     assert len(held.meta.router.state.directories)
 
 
-async def test_a_file_without_a_name_gets_one_under_a_lease(held: Held) -> None:
-    made = Attr((await held.change(tmpfile=pb.TmpFile(parent=held.top, mode=0o644))).attr)
-    await held.change(setattr=pb.SetAttr(ino=made.ino, valid=8, size=10))
-    await held.change(link=pb.Link(ino=made.ino, parent=held.top, name=b"named"))
+async def test_a_tmpfile_can_be_linked_under_a_lease(held: Leaseholder) -> None:
+    attr = Attr((await held.change(tmpfile=pb.TmpFile(parent=held.top, mode=0o644))).attr)
+    await held.change(setattr=pb.SetAttr(ino=attr.ino, valid=8, size=10))
+    await held.change(link=pb.Link(ino=attr.ino, parent=held.top, name=b"named"))
     assert held.meta.path(b"top", b"named").size == 10
 
 
-# --- what is returned -------------------------------------------------------------------------------------------------------
+# --- returning leases -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("what", ["link out", "rename out", "rename in", "exchange", "whiteout", "copy in", "clone"])
-async def test_a_request_that_reaches_out_of_the_directory_hands_over_what_it_changes(held: Held, what: str) -> None:
+@pytest.mark.parametrize("case", ["link out", "rename out", "rename in", "exchange", "whiteout", "copy in", "clone"])
+async def test_a_change_that_cannot_be_applied_locally_returns_the_inodes_it_changes(held: Leaseholder, case: str) -> None:
     held.meta.failures["acquire_lease"] = errno.EAGAIN
     other = await make(held.fs, ROOT, b"other")
-    there, out = {"parent": held.top, "name": b"file"}, {"parent2": ROOT, "name2": b"out"}
+    source, target = {"parent": held.top, "name": b"file"}, {"parent2": ROOT, "name2": b"out"}
     operation: dict[str, Any] = {
         "link out": {"link": pb.Link(ino=held.file, parent=ROOT, name=b"out")},
-        "rename out": {"rename": pb.Rename(**there, **out)},
+        "rename out": {"rename": pb.Rename(**source, **target)},
         "rename in": {"rename": pb.Rename(parent=ROOT, name=b"other", parent2=held.top, name2=b"in")},
-        "exchange": {"rename": pb.Rename(**there, parent2=ROOT, name2=b"other", flags=2)},
-        "whiteout": {"rename": pb.Rename(**there, parent2=held.top, name2=b"moved", flags=4)},
+        "exchange": {"rename": pb.Rename(**source, parent2=ROOT, name2=b"other", flags=2)},
+        "whiteout": {"rename": pb.Rename(**source, parent2=held.top, name2=b"moved", flags=4)},
         "copy in": {"copy_range": pb.CopyRange(ino=other, ino2=held.file, length=1)},
         "clone": {"clone": pb.Clone(ino=other, parent=held.top, name=b"copy", cred=pb.Cred())},
-    }[what]
-    asking = asyncio.ensure_future(held.change(**operation))
-    await asyncio.wait([asking], timeout=0.1)  # a clone is made by tasks that this service does not run
-    asking.cancel()
-    kept = {held.top} if what in ("link out", "copy in") else set()
-    assert held.meta.router.state.inodes == kept
-    assert len(held.meta.leader.leases) == len(kept)
+    }[case]
+    change_task = asyncio.ensure_future(held.change(**operation))
+    await asyncio.wait([change_task], timeout=0.1)  # a clone is made by tasks that this service does not run
+    change_task.cancel()
+    still_leased = {held.top} if case in ("link out", "copy in") else set()
+    assert held.meta.router.state.inodes == still_leased
+    assert len(held.meta.leader.leases) == len(still_leased)
 
 
-async def test_a_rename_to_another_directory_asks_for_that_one(held: Held) -> None:
+async def test_a_rename_to_another_directory_acquires_a_lease_on_the_target(held: Leaseholder) -> None:
     await held.change(rename=pb.Rename(parent=held.top, name=b"file", parent2=ROOT, name2=b"out"))
     assert held.meta.router.state.inodes == {ROOT, held.top, held.file}
 
 
-async def test_what_is_made_after_a_return_is_seen_by_the_service_first(held: Held) -> None:
+async def test_a_lookup_after_a_recall_waits_for_the_journal(held: Leaseholder) -> None:
     held.meta.holding = True
     await held.change(create=pb.Create(parent=held.top, name=b"late", mode=0o644))
     held.meta.router.held.recall(held.top)
-    assert len(held.meta.leader.leases) == 1  # something is not answered yet
-    looking = asyncio.ensure_future(held.read(lookup=pb.Lookup(parent=held.top, name=b"late")))
+    assert len(held.meta.leader.leases) == 1  # the create is not answered yet
+    lookup_task = asyncio.ensure_future(held.read(lookup=pb.Lookup(parent=held.top, name=b"late")))
     await asyncio.sleep(0)
     assert "lookup" not in held.meta.counts
     held.meta.holding = False
     held.meta.deliver()
-    assert (await looking).attr
+    assert (await lookup_task).attr
     assert not len(held.meta.leader.leases)
 
 
-async def test_a_report_keeps_the_directory(held: Held) -> None:
+async def test_a_recall_that_only_asks_for_a_report_keeps_the_lease(held: Leaseholder) -> None:
     held.meta.router.held.recall(0)
     assert len(held.meta.router.state.directories) == 1
 
 
-# --- what waits -------------------------------------------------------------------------------------------------------------
+# --- waiting -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(held: Held) -> None:
+async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(held: Leaseholder) -> None:
     held.meta.failures["mkdir"] = 5
     with capture_logs() as logs:
         await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
@@ -161,11 +161,11 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
             await held.written()
         await held.written()
     assert held.top not in held.meta.router.state.inodes
-    assert [(one["log_level"], one["path"]) for one in logs] == [("warning", "top/lost")]
+    assert [(event["log_level"], event["path"]) for event in logs] == [("warning", "top/lost")]
     assert held.meta.router.journal.losses.replays == 1
 
 
-async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Held) -> None:
+async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Leaseholder) -> None:
     held.meta.failures["mkdir"] = errno.EIO
     await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
     for ino in (held.file, held.top, ROOT):
@@ -174,7 +174,7 @@ async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Held) -> 
         assert held.meta.settled(ino) is None
 
 
-async def test_the_end_of_the_mount_reports_a_loss(held: Held) -> None:
+async def test_unmounting_reports_a_lost_change(held: Leaseholder) -> None:
     held.meta.failures["mkdir"] = errno.EIO
     await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
     await held.fs.close()
@@ -182,22 +182,22 @@ async def test_the_end_of_the_mount_reports_a_loss(held: Held) -> None:
 
 
 async def is_answered(call: Any) -> bool:
-    """Whether a caller goes on without an answer of the service, which is silent."""
+    """Return whether `call` completes while the service holds back its replies."""
     done, _ = await asyncio.wait([asyncio.ensure_future(call)], timeout=0.05)
     return bool(done)
 
 
-async def test_callers_wait_when_too_much_is_not_answered(held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changes_block_when_the_journal_is_full(held: Leaseholder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "CHANGES_MAX", 4)
     held.meta.holding = True
-    makes = [held.change(create=pb.Create(parent=held.top, name=b"%d" % n, mode=0o644)) for n in range(4)]
-    assert [await is_answered(one) for one in makes] == [True, True, True, False]
+    creates = [held.change(create=pb.Create(parent=held.top, name=b"%d" % n, mode=0o644)) for n in range(4)]
+    assert [await is_answered(create) for create in creates] == [True, True, True, False]
     held.meta.deliver()
     assert await is_answered(held.change(create=pb.Create(parent=held.top, name=b"x", mode=0o644)))
 
 
 @pytest.mark.parametrize("call", ["fsync", "fsyncdir", "close"])
-async def test_it_waits_until_everything_is_durable(held: Held, call: str) -> None:
+async def test_fsync_and_unmount_wait_until_the_journal_is_durable(held: Leaseholder, call: str) -> None:
     attr, opened = await held.fs.io.create(held.top, b"new", 0o644, 0, os.O_RDWR, USER)
     held.meta.holding = True
     await held.change(mkdir=pb.MkDir(parent=held.top, name=b"below", mode=0o755))
@@ -216,31 +216,31 @@ async def test_it_waits_until_everything_is_durable(held: Held, call: str) -> No
 # --- contents ---------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("what", ["truncate", "zero", "punch", "copy"])
-async def test_a_change_of_contents_is_read_at_once_through_an_open_file(held: Held, what: str) -> None:
-    """Versions do not grow under a lease, so they do not tell what was read before."""
+@pytest.mark.parametrize("operation", ["truncate", "zero", "punch", "copy"])
+async def test_a_content_change_under_a_lease_is_visible_through_an_open_file(held: Leaseholder, operation: str) -> None:
+    """Versions do not increase under a lease, so they cannot show that previously read data is stale."""
     fs, caller = held.fs, USER._replace(uid=0)
     attr, opened = await fs.io.create(held.top, b"data", 0o644, 0, os.O_RDWR, caller)
     _, source = await fs.io.create(held.top, b"source", 0o644, 0, os.O_RDWR, caller)
-    fs_source = Attr((await held.read(lookup=pb.Lookup(parent=held.top, name=b"source"))).attr).ino
-    for ino, fh, text in ((attr.ino, opened.fh, b"old bytes"), (fs_source, source.fh, b"new bytes")):
+    source_ino = Attr((await held.read(lookup=pb.Lookup(parent=held.top, name=b"source"))).attr).ino
+    for ino, fh, text in ((attr.ino, opened.fh, b"old bytes"), (source_ino, source.fh, b"new bytes")):
         await write(fs, ino, fh, 0, text)
         await answer(fs.fsync(ino, fh, False))
         assert await read(fs, ino, fh) == text
-    if what == "truncate":
+    if operation == "truncate":
         for size in (0, 9):
             await answer(fs.attributes.setattr(attr.ino, AttrChanges(8, 0, 0, 0, size, 0, 0, 0), opened.fh, caller))
-    elif what == "copy":
-        assert await fs.io.copy_range(fs_source, source.fh, 0, attr.ino, opened.fh, 0, 9, caller) == 9
+    elif operation == "copy":
+        assert await fs.io.copy_range(source_ino, source.fh, 0, attr.ino, opened.fh, 0, 9, caller) == 9
     else:
-        await fs.io.fallocate(attr.ino, opened.fh, 0, 9, 0x10 if what == "zero" else 3, caller)
-    assert await read(fs, attr.ino, opened.fh) == (b"new bytes" if what == "copy" else bytes(9))
+        await fs.io.fallocate(attr.ino, opened.fh, 0, 9, 0x10 if operation == "zero" else 3, caller)
+    assert await read(fs, attr.ino, opened.fh) == (b"new bytes" if operation == "copy" else bytes(9))
     assert len(held.meta.router.state.directories)
 
 
-async def test_a_lock_does_not_bring_back_older_attributes(held: Held) -> None:
-    """The service may not have the file's newest changes. What counts are the attributes here, with their version."""
+async def test_a_lock_does_not_bring_back_older_attributes(held: Leaseholder) -> None:
+    """The service may not have the file's newest changes yet, so the local attributes and version take precedence."""
     await held.change(setattr=pb.SetAttr(ino=held.file, valid=8, size=10))
     locked = await held.change(set_lock=pb.SetLock(ino=held.file, owner=1, type=1, last=9))
-    known = await held.meta.read(pb.Request(getattr=pb.GetAttr(ino=held.file)))
-    assert bytes(locked.attr) in (b"", bytes(known.attr))
+    local_reply = await held.meta.read(pb.Request(getattr=pb.GetAttr(ino=held.file)))
+    assert bytes(locked.attr) in (b"", bytes(local_reply.attr))

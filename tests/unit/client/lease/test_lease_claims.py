@@ -1,4 +1,4 @@
-"""What two mounts see when one is away with a lease (invariants L4, L10), and how idle leases end."""
+"""What two mounts see when a leaseholder is disconnected (invariants L4, L10), and how idle leases are returned."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
 
 
-async def test_a_blocked_create_delays_no_other_file_and_then_finds_the_lock_taken(tmp_path: Path) -> None:
+async def test_a_create_blocked_by_a_claim_delays_no_other_file_and_then_gets_eexist(tmp_path: Path) -> None:
     async with scene(tmp_path) as both:
         await both.two.write("file", b"data")
         await both.one.mkdir("d")
@@ -27,13 +27,13 @@ async def test_a_blocked_create_delays_no_other_file_and_then_finds_the_lock_tak
         async with both.away():
             await both.one.write("d/lock", flags=os.O_EXCL)
             both.harness.server.leader_state.leases._revoke(both.one.meta.session_id, EVERYTHING)  # noqa: SLF001
-            taking = asyncio.create_task(both.two.write("d/lock", flags=os.O_EXCL))
+            create_task = asyncio.create_task(both.two.write("d/lock", flags=os.O_EXCL))
             await until(lambda: both.two.meta.session.postponed)
             assert await both.two.read("file") == b"data"
             await until(lambda: not both.two.meta.session.has_releases)
-            assert not taking.done()
+            assert not create_task.done()
         with pytest.raises(FsError) as refusal:
-            await taking
+            await create_task
         assert refusal.value.errno == errno.EEXIST
 
 
@@ -66,20 +66,20 @@ async def test_a_rename_after_an_expiry_moves_nothing_that_another_mount_has_wri
         assert (await both.two.find("d/moved") is None) == stays
 
 
-async def test_only_idle_leases_go_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_idle_leases_are_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(held_directories, "IDLE_S", 600)
     async with scene(tmp_path) as both:
-        held, leases = both.one.meta.router.held, both.harness.server.leader_state.leases
+        leased_directories, leases = both.one.meta.router.held, both.harness.server.leader_state.leases
         for path in ("idle", "busy"):
             await both.one.mkdir(path)
             await both.one.write(f"{path}/f", b"old")
-        held._idle_check.reset(0)  # noqa: SLF001
-        await until(lambda: held.state.idle)
+        leased_directories._idle_check.reset(0)  # noqa: SLF001
+        await until(lambda: leased_directories.state.idle)
         await both.one.write("busy/f", b"new")
-        held._idle_check.reset(0)  # noqa: SLF001
-        await until(lambda: len(leases) == 1 and held.state.idle)
+        leased_directories._idle_check.reset(0)  # noqa: SLF001
+        await until(lambda: len(leases) == 1 and leased_directories.state.idle)
         assert await both.one.holds("busy")
-        held._idle_check.reset(0)  # noqa: SLF001
+        leased_directories._idle_check.reset(0)  # noqa: SLF001
         await until(lambda: not len(leases))
         await both.two.write("idle/f", b"theirs")
         assert await both.one.read("idle/f") == b"theirs"

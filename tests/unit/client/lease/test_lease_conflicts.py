@@ -1,4 +1,4 @@
-"""A mount comes back, and the volume refuses one of its changes. Only that file is set aside, whole (invariants L4, L7)."""
+"""A mount reconnects, and the service refuses one of its changes. Only that file is set aside, in full (invariants L4, L7)."""
 
 from __future__ import annotations
 
@@ -43,17 +43,20 @@ OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x")
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr("keelfs.client.files.set_aside._SHARED", tmp_path / "shared")
-    async with scene(tmp_path / "server", sets_aside=True) as made:
+    async with scene(tmp_path / "server", sets_aside=True) as mounts:
         for path in ("d", "e"):
-            await made.one.mkdir(path)
-        await made.one.write("d/f", OLD)
-        await made.one.sync()
-        yield made
+            await mounts.one.mkdir(path)
+        await mounts.one.write("d/f", OLD)
+        await mounts.one.sync()
+        yield mounts
 
 
 @contextlib.asynccontextmanager
-async def meanwhile(both: Scene) -> AsyncIterator[None]:
-    """After its changes so far, mount one writes a file that conflicts with nothing, in the same pack. Then it expires."""
+async def after_expiry(both: Scene) -> AsyncIterator[None]:
+    """Expire the session of mount `one`, then run the block.
+
+    Before that, the mount adds a file that conflicts with nothing to the same pack as its earlier changes.
+    """
     await both.one.write("e/other", OTHER)
     both.one.meta.router.journal.packer.close_pack()
     await both.one.data.transfers.pack_uploader.settle()
@@ -64,11 +67,11 @@ async def meanwhile(both: Scene) -> AsyncIterator[None]:
 async def set_aside(both: Scene) -> dict[str, bytes | None]:
     """The contents of the files that were set aside, by their paths."""
     await answer(both.one.meta.drained())
-    found = {}
+    contents = {}
     for path, place in both.one.aside_files.listed.named:
         is_inside = place.startswith("/mnt/")
-        found[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
-    return found
+        contents[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
+    return contents
 
 
 async def chmod(mount: Mount, path: str, mode: int) -> None:
@@ -76,37 +79,37 @@ async def chmod(mount: Mount, path: str, mode: int) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("mine", ["rewrite", "replace"])
-@pytest.mark.parametrize("theirs", ["rewrite", "replace", "remove"])
-async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, mine: str, theirs: str) -> None:
-    async def change(mount: Mount, how: str, data: bytes) -> None:
-        if how == "remove":
+@pytest.mark.parametrize("local_change", ["rewrite", "replace"])
+@pytest.mark.parametrize("remote_change", ["rewrite", "replace", "remove"])
+async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, local_change: str, remote_change: str) -> None:
+    async def change(mount: Mount, operation: str, data: bytes) -> None:
+        if operation == "remove":
             await mount.unlink("d/f")
         else:
-            await mount.write("d/f" if how == "rewrite" else f"d/tmp-{data[0]}", data)
-        if how == "replace":
+            await mount.write("d/f" if operation == "rewrite" else f"d/tmp-{data[0]}", data)
+        if operation == "replace":
             await mount.rename(f"d/tmp-{data[0]}", "d/f")
 
     async with both.away():
-        await change(both.one, mine, MINE)
-        async with meanwhile(both):
-            await change(both.two, theirs, THEIRS)
-    merges = (mine, theirs) == ("replace", "remove")
+        await change(both.one, local_change, MINE)
+        async with after_expiry(both):
+            await change(both.two, remote_change, THEIRS)
+    merges = (local_change, remote_change) == ("replace", "remove")
     assert await set_aside(both) == ({} if merges else {"d/f": MINE})
     for mount in (both.one, both.two):
-        assert await mount.read("d/f") == (MINE if merges else None if theirs == "remove" else THEIRS)
+        assert await mount.read("d/f") == (MINE if merges else None if remote_change == "remove" else THEIRS)
         assert await mount.read("e/other") == OTHER
 
 
 @pytest.mark.full
-async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(both: Scene) -> None:
+async def test_a_remote_chmod_create_or_append_does_not_conflict_with_late_changes(both: Scene) -> None:
     await both.one.write("d/log", b"0")
     await both.one.sync()
     async with both.away():
         await both.one.write("d/f", MINE)
         await both.one.write("d/log", b"1", os.O_APPEND)
         await chmod(both.one, "d", 0o700)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await chmod(both.two, "d/f", 0o600)
             await both.two.write("d/log", b"2", os.O_APPEND)
             await both.two.take("d")
@@ -115,20 +118,20 @@ async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(bo
     assert [stat.S_IMODE((await both.two.find(path)).fields.mode) for path in ("d", "d/f")] == [0o700, 0o600]
 
 
-async def test_its_own_earlier_truncation_is_not_taken_for_a_write_of_another_mount(both: Scene) -> None:
+async def test_a_late_write_does_not_conflict_with_a_truncation_by_the_same_mount(both: Scene) -> None:
     journal = both.one.meta.router.journal
     both.store.open.clear()
     await both.one.write("d/f", MINE)
     await until(lambda: len(journal) == 1, "the answer to the truncation")
     async with both.away():
         both.store.open.set()
-        async with meanwhile(both):
+        async with after_expiry(both):
             await chmod(both.two, "d/f", 0o600)
     await both.one.sync()
     assert await both.two.read("d/f") == MINE
 
 
-async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both: Scene) -> None:
+async def test_a_late_append_does_not_hide_a_conflicting_remote_write(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", b"1", os.O_APPEND)
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back until the append is applied
@@ -143,7 +146,7 @@ async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both
     assert await both.two.read("d/f") == OLD + b"21"
 
 
-async def test_a_new_leader_knows_its_earlier_late_change(both: Scene) -> None:
+async def test_late_changes_of_one_mount_do_not_conflict_across_a_failover(both: Scene) -> None:
     both.store.open.clear()
     async with both.away():
         await both.one.write("d/f", MINE)
@@ -156,8 +159,8 @@ async def test_a_new_leader_knows_its_earlier_late_change(both: Scene) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("theirs", [b"", b"2"])
-async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mounts(both: Scene, theirs: bytes) -> None:
+@pytest.mark.parametrize("remote_data", [b"", b"2"])
+async def test_a_new_leader_detects_a_remote_append_that_preceded_a_late_append(both: Scene, remote_data: bytes) -> None:
     journal = both.one.meta.router.journal
     both.store.open.clear()
     with pytest.MonkeyPatch.context() as patch:  # the append does not see the version that the truncation gets
@@ -174,31 +177,31 @@ async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mo
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.write("d/f", b"mine")
         await both.expire()
-        if theirs:
-            await both.two.write("d/f", theirs, os.O_APPEND)
+        if remote_data:
+            await both.two.write("d/f", remote_data, os.O_APPEND)
     await until(lambda: journal.has_answers(append), "the answer to the append")
     both.harness.fail_over()
     both.store.open.set()
-    assert await set_aside(both) == ({"d/f": b"mine"} if theirs else {})
-    assert await both.two.read("d/f") == (theirs + MINE if theirs else b"mine")
+    assert await set_aside(both) == ({"d/f": b"mine"} if remote_data else {})
+    assert await both.two.read("d/f") == (remote_data + MINE if remote_data else b"mine")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND])
-async def test_a_new_leader_knows_the_late_create_of_a_file_and_its_writes(
+async def test_a_file_created_and_written_late_can_be_unlinked_after_a_failover(
     both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = both.one.meta.router.journal
     async with both.away():
         await both.one.write("d/new", b"0")
         await both.one.write("d/new", b"1", flags)
-        written = journal.last
+        last_write = journal.last
         both.store.open.clear()
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.unlink("d/new")
         await both.expire()
         monkeypatch.setattr("keelfs.metaserver.replica.writes._by_volume", one_entry_each)
-    await until(lambda: journal.has_answers(written), "the answers")
+    await until(lambda: journal.has_answers(last_write), "the answers")
     both.harness.fail_over()
     both.store.open.set()
     await both.one.sync()
@@ -209,9 +212,7 @@ def one_entry_each(batch: list[Any], _: object) -> list[tuple[int, list[Any]]]:
     return [(waiting.volume, [waiting]) for waiting in batch]
 
 
-async def test_a_failover_between_two_commits_of_an_expired_sessions_buffer_sets_nothing_aside(
-    both: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_failover_between_two_late_commits_sets_nothing_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     fs, session, failovers = both.one.fs, both.one.meta.session, [both.harness.fail_over]
     ino, take = (await both.two.find("d/f")).ino, session.take  # this ends the lease
 
@@ -237,13 +238,13 @@ async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
         await chmod(both.one, "d/f", 0o666)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await chmod(both.two, "d/f", 0o600)
     assert await set_aside(both) == {}
     assert (stat.S_IMODE((await both.two.find("d/f")).fields.mode), await both.two.read("d/f")) == (0o600, MINE)
 
 
-async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsync(both: Scene) -> None:
+async def test_name_conflicts_are_set_aside_logged_and_reported_by_fsync(both: Scene) -> None:
     with capture_logs() as logs:
         async with both.away():
             await both.one.write("d/new", MINE)
@@ -251,7 +252,7 @@ async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsy
             await both.one.write("d/sub/below", OLD)
             await both.one.write("d/tmp", OTHER)
             await both.one.rename("d/tmp", "d/free")
-            async with meanwhile(both):
+            async with after_expiry(both):
                 for name in ("new", "sub", "tmp"):
                     await both.two.write(f"d/{name}", THEIRS)
         with pytest.raises(FsError, match="EIO"):
@@ -260,20 +261,22 @@ async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsy
     assert list(places) == ["d/new", "d/sub", "d/sub/below"]
     assert [await both.two.read(places[path][5:]) for path in ("d/new", "d/sub/below")] == [MINE, OLD]
     assert [await both.one.read(f"d/{name}") for name in ("new", "tmp", "free")] == [THEIRS, THEIRS, OTHER]
-    assert any(one["event"].startswith(f"set aside d/new as {places['d/new']}: ") for one in logs)
+    assert any(event["event"].startswith(f"set aside d/new as {places['d/new']}: ") for event in logs)
 
 
-async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene) -> None:
+async def test_files_of_a_removed_directory_are_set_aside_in_a_private_directory(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
         await both.one.write("d/new", OLD)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.unlink("d/f")
             await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
     places = {path: (await both.two.find(place.split("/")[2])).fields for path, place in both.one.aside_files.listed.named}
-    found = {path: (stat.S_IMODE(one.mode), one.uid) for path, one in places.items()}
-    assert found == {"d/f": (0o700, os.geteuid()), "d/new": (0o700, USER.uid)}, "an owner may have had no way to the file"
+    mode_and_owner = {path: (stat.S_IMODE(fields.mode), fields.uid) for path, fields in places.items()}
+    assert mode_and_owner == {"d/f": (0o700, os.geteuid()), "d/new": (0o700, USER.uid)}, (
+        "an owner may have had no way to the file"
+    )
 
 
 async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
@@ -291,131 +294,135 @@ async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
 
 @pytest.mark.full
 @pytest.mark.parametrize("barrier", ["ACL", "default ACL", "setgid", "chmod", "chown", "move"])
-async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barrier: str) -> None:
-    one, two, path, stranger = both.one, both.two, "d/f", (2000, 2000)
+async def test_a_set_aside_copy_is_no_more_readable_than_the_original(both: Scene, barrier: str) -> None:
+    leaseholder, other_mount, path, stranger = both.one, both.two, "d/f", (2000, 2000)
 
     async def set_acl(path: str, name: bytes, uid: int) -> None:
         entries = [(acl.USER_OBJ, 7), (acl.USER, 7, uid), (acl.GROUP_OBJ, 0), (acl.MASK, 7), (acl.OTHER, 0)]
         value = acl.encode(tuple(acl.AclEntry(*entry) for entry in entries))
-        await one.meta.change(pb.Request(setxattr={"ino": await one.ino(path), "name": name, "value": value}))
+        await leaseholder.meta.change(pb.Request(setxattr={"ino": await leaseholder.ino(path), "name": name, "value": value}))
 
     async def chown(mount: Mount, path: str, uid: int, gid: int) -> None:
         change = {"ino": await mount.ino(path), "valid": FATTR_UID | FATTR_GID, "uid": uid, "gid": gid}
         await mount.meta.change(pb.Request(setattr=change))
 
-    await chmod(one, "d/f", 0o644 if barrier == "chmod" else 0o640)
+    await chmod(leaseholder, "d/f", 0o644 if barrier == "chmod" else 0o640)
     if barrier == "ACL":
         await set_acl("d/f", acl.ACCESS, 3000)
         stranger = (2000, USER.gid)
     elif barrier == "default ACL":
         await set_acl("d", acl.DEFAULT, 2000)
     elif barrier == "setgid":
-        await chown(one, "d", USER.uid, 2000)
-        await chmod(one, "d", 0o2755)
+        await chown(leaseholder, "d", USER.uid, 2000)
+        await chmod(leaseholder, "d", 0o2755)
     elif barrier in ("chown", "move"):
         stranger = (USER.uid, 2000)
-    await one.sync()
+    await leaseholder.sync()
     async with both.away():
-        await one.write("d/f", b"mine", 0)
-        async with meanwhile(both):
-            await two.write("d/f", THEIRS)
+        await leaseholder.write("d/f", b"mine", 0)
+        async with after_expiry(both):
+            await other_mount.write("d/f", THEIRS)
             if barrier == "chmod":
-                await chmod(two, "d/f", 0o600)
+                await chmod(other_mount, "d/f", 0o600)
             elif barrier == "chown":
-                await chown(two, "d/f", 3000, 3000)
+                await chown(other_mount, "d/f", 3000, 3000)
             elif barrier == "move":
-                await two.mkdir("closed")
-                await chmod(two, "closed", 0o700)
-                await chown(two, "closed", 3000, 3000)
-                await two.rename("d/f", path := "closed/f")
+                await other_mount.mkdir("closed")
+                await chmod(other_mount, "closed", 0o700)
+                await chown(other_mount, "closed", 3000, 3000)
+                await other_mount.rename("d/f", path := "closed/f")
     assert await set_aside(both) == {"d/f": b"mine" + THEIRS[4:]}
-    assert not await may_read(two, path, *stranger)
-    assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
+    assert not await may_read(other_mount, path, *stranger)
+    assert not await may_read(other_mount, leaseholder.aside_files.listed.named[0].place[5:], *stranger)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("closed", ["d/sub/f", "d/sub"])
-@pytest.mark.parametrize("how", ["move", "chmod"])
-async def test_what_is_written_after_a_refused_change_of_access_stays_private(both: Scene, how: str, closed: str) -> None:
-    one, two = both.one, both.two
+@pytest.mark.parametrize("restricted", ["d/sub/f", "d/sub"])
+@pytest.mark.parametrize("operation", ["move", "chmod"])
+async def test_data_written_after_a_refused_access_restriction_stays_private(
+    both: Scene, operation: str, restricted: str
+) -> None:
+    leaseholder, other_mount = both.one, both.two
     for path in ("d/sub", "d/private"):
-        await one.mkdir(path)
-    await one.write("d/sub/f", OLD)
-    await chmod(one, "d/private", 0o700)
-    await one.sync()
+        await leaseholder.mkdir(path)
+    await leaseholder.write("d/sub/f", OLD)
+    await chmod(leaseholder, "d/private", 0o700)
+    await leaseholder.sync()
     async with both.away():
-        if how == "move":
-            await one.rename(closed, "d/private/x")
+        if operation == "move":
+            await leaseholder.rename(restricted, "d/private/x")
         else:
-            await chmod(one, closed, 0o700)
-        await one.write(path := "d/sub/f".replace(closed, "d/private/x" if how == "move" else closed), MINE)
-        async with meanwhile(both):
-            if how == "move":
-                await answer(two.fs.names.rmdir(*await two.place("d/private"), USER))
+            await chmod(leaseholder, restricted, 0o700)
+        await leaseholder.write(
+            path := "d/sub/f".replace(restricted, "d/private/x" if operation == "move" else restricted), MINE
+        )
+        async with after_expiry(both):
+            if operation == "move":
+                await answer(other_mount.fs.names.rmdir(*await other_mount.place("d/private"), USER))
             else:
-                await chmod(two, closed, 0o775)
-    await answer(one.meta.drained())
-    assert await two.read("d/sub/f") == OLD
-    place = dict(one.aside_files.listed.named)[path].removeprefix("/mnt/")
-    assert await two.read(place) == MINE
-    assert not await may_read(two, place, 2000, 2000)
+                await chmod(other_mount, restricted, 0o775)
+    await answer(leaseholder.meta.drained())
+    assert await other_mount.read("d/sub/f") == OLD
+    place = dict(leaseholder.aside_files.listed.named)[path].removeprefix("/mnt/")
+    assert await other_mount.read(place) == MINE
+    assert not await may_read(other_mount, place, 2000, 2000)
 
 
-@pytest.mark.parametrize("how", ["rename", "link", "copy"])
-async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scene, how: str) -> None:
-    one, journal = both.one, both.one.meta.router.journal
-    await one.mkdir("d/sub")
-    await one.write("d/large", OLD * 200)
-    await one.sync()
+@pytest.mark.parametrize("operation", ["rename", "link", "copy"])
+async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scene, operation: str) -> None:
+    leaseholder, journal = both.one, both.one.meta.router.journal
+    await leaseholder.mkdir("d/sub")
+    await leaseholder.write("d/large", OLD * 200)
+    await leaseholder.sync()
     async with both.away():
-        await chmod(one, "d/sub", 0o700)
-        arrive = {"rename": one.rename, "link": one.link, "copy": partial(copy, one)}[how]
+        await chmod(leaseholder, "d/sub", 0o700)
+        arrive = {"rename": leaseholder.rename, "link": leaseholder.link, "copy": partial(copy, leaseholder)}[operation]
         arriving = asyncio.ensure_future(arrive("d/large", "d/sub/x"))  # only the copy waits for the service
         await until(lambda: arriving.done() or journal._following or any(change.answer for change in journal._queue))
-        async with meanwhile(both):
+        async with after_expiry(both):
             await chmod(both.two, "d/sub", 0o775)
-    with pytest.raises(FsError, match="set aside") if how == "copy" else contextlib.nullcontext():
+    with pytest.raises(FsError, match="set aside") if operation == "copy" else contextlib.nullcontext():
         await arriving
-    await answer(one.meta.drained())
+    await answer(leaseholder.meta.drained())
     assert await both.two.read("d/large") == OLD * 200
     assert await both.two.find("d/sub/x") is None or not await both.two.read("d/sub/x")
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
+@pytest.mark.parametrize("case", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
 async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
-    both: Scene, monkeypatch: pytest.MonkeyPatch, how: str
+    both: Scene, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
-    """Others must never read the secret. It begins in a private directory, or is written later."""
-    one, two, secret = both.one, both.two, "d/p/private/in/s"
+    """Other users must never be able to read the secret, which either starts in a private directory or is written later."""
+    leaseholder, other_mount, secret = both.one, both.two, "d/p/private/in/s"
     for path in ("d/p", "d/p/private", "d/p/private/in", "d/p/public", "d/private"):
-        await one.mkdir(path)
+        await leaseholder.mkdir(path)
     for path, data in ((secret, MINE), ("d/private/s", MINE), ("d/p/public/s", OLD)):
-        await one.write(path, data)
+        await leaseholder.write(path, data)
     for path in ("d/p/private", "d/private"):
-        await chmod(one, path, 0o700)
-    await one.sync()
-    closed, place, relying = {
-        "move in": ("d/p", "d/p/public/x", partial(one.rename, secret, "d/p/public/x")),
-        "exchange": ("d/p", "d/p/public/s", partial(one.rename, "d/p/public/s", "d/private/s", RENAME_EXCHANGE)),
-        "chmod below": ("d/p", secret, partial(chmod, one, "d/p/private", 0o755)),
-        "move out": (secret, "d/x", partial(one.rename, secret, "d/x")),
-        "move above": (secret, "d/x/s", partial(one.rename, "d/p/private/in", "d/x")),
-        "chmod above": (secret, secret, partial(chmod, one, "d/p/private", 0o755)),
-        "deep": ("d/p", "d/p/public/s", partial(one.write, "d/p/public/s", MINE)),
-    }[how]
-    if how == "deep":  # as after a takeover
-        monkeypatch.setattr(one.aside_files, "names", dict)
+        await chmod(leaseholder, path, 0o700)
+    await leaseholder.sync()
+    restricted, place, dependent_change = {
+        "move in": ("d/p", "d/p/public/x", partial(leaseholder.rename, secret, "d/p/public/x")),
+        "exchange": ("d/p", "d/p/public/s", partial(leaseholder.rename, "d/p/public/s", "d/private/s", RENAME_EXCHANGE)),
+        "chmod below": ("d/p", secret, partial(chmod, leaseholder, "d/p/private", 0o755)),
+        "move out": (secret, "d/x", partial(leaseholder.rename, secret, "d/x")),
+        "move above": (secret, "d/x/s", partial(leaseholder.rename, "d/p/private/in", "d/x")),
+        "chmod above": (secret, secret, partial(chmod, leaseholder, "d/p/private", 0o755)),
+        "deep": ("d/p", "d/p/public/s", partial(leaseholder.write, "d/p/public/s", MINE)),
+    }[case]
+    if case == "deep":  # as after a takeover
+        monkeypatch.setattr(leaseholder.aside_files, "names", dict)
     async with both.away():
-        await chmod(one, closed, 0o700)
-        await relying()
-        async with meanwhile(both):
-            await chmod(two, closed, 0o775)
-    await answer(one.meta.drained())
-    assert await two.find(place.removesuffix("/s")) is None or not (
-        await two.read(place) == MINE and await may_read(two, place, 2000, 2000)
+        await chmod(leaseholder, restricted, 0o700)
+        await dependent_change()
+        async with after_expiry(both):
+            await chmod(other_mount, restricted, 0o775)
+    await answer(leaseholder.meta.drained())
+    assert await other_mount.find(place.removesuffix("/s")) is None or not (
+        await other_mount.read(place) == MINE and await may_read(other_mount, place, 2000, 2000)
     )
-    if how == "deep":
+    if case == "deep":
         assert await set_aside(both) == {place: MINE}
 
 
@@ -423,19 +430,19 @@ async def test_a_chmod_that_narrows_access_is_applied_after_a_refused_one(both: 
     async with both.away():
         await chmod(both.one, "d/f", 0o600)
         await chmod(both.one, "d", 0o750)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await chmod(both.two, "d/f", 0o664)
     await answer(both.one.meta.drained())
     assert stat.S_IMODE((await both.two.find("d")).fields.mode) == 0o750
 
 
 async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The session lasts, so only the replay can keep the data from being committed later."""
-    one, journal = both.one, both.one.meta.router.journal
-    await one.take("d")
-    ino, write_back = await one.ino("d/f"), one.meta.sender.write_back
-    fh = (await answer(one.fs.io.open(ino, os.O_RDWR, USER))).fh
-    await one.sync()
+    """The session does not expire, so only the replay can prevent a later commit of the data."""
+    leaseholder, journal = both.one, both.one.meta.router.journal
+    await leaseholder.take("d")
+    ino, write_back = await leaseholder.ino("d/f"), leaseholder.meta.sender.write_back
+    fh = (await answer(leaseholder.fs.io.open(ino, os.O_RDWR, USER))).fh
+    await leaseholder.sync()
 
     def refuse_chmod(request: pb.Request) -> asyncio.Future[pb.Response]:
         if not request.HasField("setattr"):
@@ -444,40 +451,40 @@ async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: S
         refused.set_exception(Refusal(errno.EPERM, "refused"))
         return refused
 
-    monkeypatch.setattr(one.meta.sender, "write_back", refuse_chmod)
-    await write(one.fs, ino, fh, 0, MINE)
-    await chmod(one, "d/f", 0o600)
+    monkeypatch.setattr(leaseholder.meta.sender, "write_back", refuse_chmod)
+    await write(leaseholder.fs, ino, fh, 0, MINE)
+    await chmod(leaseholder, "d/f", 0o600)
     await until(lambda: journal.losses.replays)
     with pytest.raises(FsError):
-        await close(one.fs, ino, fh)
-    one.fs.locks.release(ino, fh)
+        await close(leaseholder.fs, ino, fh)
+    leaseholder.fs.locks.release(ino, fh)
     assert await set_aside(both) == {"d/f": MINE}
     assert await both.two.read("d/f") == OLD
 
 
-async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after a takeover."""
+async def test_set_aside_fetches_unknown_paths_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A mount does not know the paths after a takeover."""
     monkeypatch.setattr(both.one.aside_files, "names", dict)
     both.one.meta.router.state.names.clear()
     async with both.away():
         await both.one.write("d/f", MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.write("d/f", THEIRS)
     assert await set_aside(both) == {"d/f": MINE}
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["rename", "link", "link and unlink"])
-async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, how: str) -> None:
+@pytest.mark.parametrize("operation", ["rename", "link", "link and unlink"])
+async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, operation: str) -> None:
     await both.one.mkdir("d/archive")
     await both.one.sync()
     async with both.away():
-        await (both.one.rename if how == "rename" else both.one.link)("d/f", "d/archive/f")
-        if how == "link and unlink":
+        await (both.one.rename if operation == "rename" else both.one.link)("d/f", "d/archive/f")
+        if operation == "link and unlink":
             await both.one.unlink("d/f")
         await both.one.write("d/tmp", MINE)
         await both.one.rename("d/tmp", "d/f")
-        async with meanwhile(both):
+        async with after_expiry(both):
             await answer(both.two.fs.names.rmdir(*await both.two.place("d/archive"), USER))
     assert await set_aside(both) == {"d/archive/f": OLD, "d/f": MINE}
 
@@ -488,18 +495,18 @@ async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(
         await both.one.write("d/tmp", MINE)
         await both.one.rename(*names, RENAME_EXCHANGE)
         await both.one.unlink("d/tmp")
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.unlink("d/f")
     assert await set_aside(both) == {"d/f": MINE}
 
 
 async def test_a_late_rename_does_not_replace_the_file_that_it_meant_to_move(both: Scene) -> None:
-    """Another mount has swapped the two names, so both still lead to files that the rename knows."""
+    """Another mount has swapped the two names, so both still resolve to inodes that the rename expects."""
     await both.one.write("d/next", MINE)
     await both.one.sync()
     async with both.away():
         await both.one.rename("d/next", "d/f")
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.rename("d/next", "d/f", RENAME_EXCHANGE)
             await both.two.write("d/f", THEIRS)
     await answer(both.one.meta.drained())
@@ -508,7 +515,7 @@ async def test_a_late_rename_does_not_replace_the_file_that_it_meant_to_move(bot
 
 
 async def copy(mount: Mount, path: str, target: str) -> None:
-    """As `cp` does."""
+    """Copy a file with copy_file_range, as `cp` does."""
     fs, source = mount.fs, await mount.ino(path)
     reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
     attr, opened = await answer(fs.io.create(*await mount.place(target), 0o644, 0, os.O_WRONLY, USER))
@@ -518,12 +525,16 @@ async def copy(mount: Mount, path: str, target: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("theirs", ["rewrite", "truncate", "remove"])
-async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, theirs: str) -> None:
+@pytest.mark.parametrize("remote_change", ["rewrite", "truncate", "remove"])
+async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, remote_change: str) -> None:
     async with both.away():
         await copy(both.one, "d/f", "e/copy")
-        async with meanwhile(both):
-            await (both.two.unlink("d/f") if theirs == "remove" else both.two.write("d/f", THEIRS * (theirs == "rewrite")))
+        async with after_expiry(both):
+            await (
+                both.two.unlink("d/f")
+                if remote_change == "remove"
+                else both.two.write("d/f", THEIRS * (remote_change == "rewrite"))
+            )
     await both.one.sync()
     assert await both.two.read("e/copy") == OLD
 
@@ -544,7 +555,7 @@ async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene
         await write(fs, ino, opened.fh, 0, MINE * 200)
         await both.one.data.store()
         closing = asyncio.ensure_future(close(fs, ino, opened.fh))
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.write("d/f", THEIRS)
     with pytest.raises(FsError, match="EIO"):
         await closing
@@ -555,7 +566,7 @@ async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Sce
         with monkeypatch.context() as patch:
             patch.setattr(type(both.one.meta.time), "now_ns", lambda _: time.time_ns() + 300 * 10**9)
             await both.one.write("d/f", MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.write("d/f", THEIRS)
     assert await set_aside(both) == {"d/f": MINE}
     assert (await both.two.read("d/f"), await both.two.read("e/other")) == (THEIRS, OTHER)
@@ -565,16 +576,16 @@ async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -
     async with both.away():
         await both.one.write("d/tmp", MINE * 10)
         await both.one.rename("d/tmp", "d/f")
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.limit("d", bytes=40_000)
     assert await set_aside(both) == {"d/f": MINE * 10}
     assert (await both.two.read("d/f"), await both.two.read("e/other")) == (OLD, OTHER)
 
 
-async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: Scene) -> None:
+async def test_a_file_that_does_not_fit_in_the_volume_is_set_aside_on_local_disk(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/new", MINE * 10)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.limit("", bytes=60_000)
     assert await set_aside(both) == {"d/new": MINE * 10}
     place = Path(both.one.aside_files.listed.named[0].place)
@@ -582,10 +593,10 @@ async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: S
     assert not place.parent.stat().st_mode & 0o066
 
 
-async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_changes_of_a_closed_session_are_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             monkeypatch.setattr(dormant, "KEPT_S", -1)
             await both.harness.server.leader_state.sessions.sweep()
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
@@ -594,7 +605,7 @@ async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, 
 async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
     async with both.away(), both.harness.admin_stub() as stub:
         await both.one.write("d/f", MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             for changes in ({"store": f"file://{tmp_path}/new", "far_store": f"file://{tmp_path}/old"}, {"far_store": ""}):
                 assert both.harness.server.leader_state.sessions.dormant
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
@@ -608,7 +619,7 @@ async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_
 
     async with both.away(), both.harness.admin_stub() as stub:
         await both.one.write("d/new", MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             moving = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
             await change(slices_min=moving["store_since"])
     assert await set_aside(both) == {"d/new": MINE, "e/other": OTHER}
@@ -630,7 +641,7 @@ async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene)
     async with both.away():
         await both.one.write("d/new", MINE)
         await until(lambda: session.unanswered, "the batch")
-        async with meanwhile(both):
+        async with after_expiry(both):
             session.give_up(next(iter(session._pending)), FsError(errno.EIO, "it has stalled the leader"))
     assert await set_aside(both) == {"d/new": MINE}
     assert (await both.two.read("d/new"), await both.two.read("e/other")) == (None, OTHER)
@@ -642,7 +653,7 @@ async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_j
     async with both.away():
         opened = await answer(fs.io.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
         await write(fs, ino, opened.fh, 0, MINE)
-        async with meanwhile(both):
+        async with after_expiry(both):
             await both.two.write("d/f", THEIRS)
     with pytest.raises(FsError, match="EIO"):
         await answer(fs.fsync(ino, opened.fh, False))
@@ -653,7 +664,7 @@ async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_j
     assert await both.one.read("d/f") == await both.two.read("d/f") == THEIRS
 
 
-async def test_a_draft_is_cut_moved_and_overwritten_like_a_file() -> None:
+async def test_a_draft_supports_overwrite_shift_and_resize() -> None:
     async def read(off: int, length: int) -> bytes:
         return b"abcdefghij"[off : off + length]
 
@@ -663,4 +674,4 @@ async def test_a_draft_is_cut_moved_and_overwritten_like_a_file() -> None:
     draft.shift(1, -1)
     draft.shift(6, 6)
     draft.resize(14)
-    assert [one async for one in draft.blocks(4)] == [(0, b"bije"), (4, b"\0g"), (12, b"hi")]
+    assert [block async for block in draft.blocks(4)] == [(0, b"bije"), (4, b"\0g"), (12, b"hi")]

@@ -70,14 +70,14 @@ class Site:
         return copy
 
     async def add_key(self, *mounts: Mount) -> int:
-        """Returns the first slice of the new data key, when these mounts know it."""
+        """Add a data key, wait until `mounts` know it, and return the first slice number that uses it."""
         async with self.source.admin_stub() as stub:
             old = VolumeSettings.parse((await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))).settings_json)
             new = old.encryption.rotated(KEYS.read(), "", old.objects("vol"))
             change = admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps({"encryption": new.describe()}))
-            now = VolumeSettings.parse((await stub.SetVolume(change)).settings_json).encryption
-        await until(lambda: all(mount.meta.settings.encryption == now for mount in mounts), "the new key")
-        return now.data_keys[-1].first[old.uuid]
+            current = VolumeSettings.parse((await stub.SetVolume(change)).settings_json).encryption
+        await until(lambda: all(mount.meta.settings.encryption == current for mount in mounts), "the new key")
+        return current.data_keys[-1].first[old.uuid]
 
     async def spill(self, holder: Mount, path: str, data: bytes = DATA) -> None:
         self.store.fail_puts.append(ObjectStoreFull("full"))
@@ -93,52 +93,53 @@ async def extent_of(mount: Mount, path: str) -> SliceExtent:
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    """No timer seals a pack or gives it up. At the end, no server has written plain data to its disk."""
+    """An encrypted volume whose pack timers are disabled. Teardown checks that no server has written plaintext to disk."""
     for name in ("OPEN_S", "UPLOAD_S", "RECALLED_S"):
         monkeypatch.setattr(packer, name, 3600)
     async with serving(tmp_path / "source", volume=False) as source, contextlib.AsyncExitStack() as stack:
         await source.make_volume(encryption=Encryption.new(*KEYS.read()).describe())
-        yield (made := Site(tmp_path, source, Store(), stack))
-        assert not list(invariants.check(made.source.server.store))
+        encrypted_site = Site(tmp_path, source, Store(), stack)
+        yield encrypted_site
+        assert not list(invariants.check(encrypted_site.source.server.store))
     assert any_has(tmp_path, b"first")
     assert not any_has(tmp_path, MARKER)
 
 
 @pytest.mark.full
-async def test_small_files_share_an_object(site: Site) -> None:
-    one, two = await site.holder(), await site.mount()
+async def test_small_files_share_one_encrypted_object(site: Site) -> None:
+    leaseholder, reader = await site.holder(), await site.mount()
     before, files = site.store.puts, {f"d/{size}": DATA[:size] for size in range(1, 10_000, 250)}
     for path, data in files.items():
-        await one.write(path, data)
-    assert {path: await one.read(path) for path in files} == files
-    assert {path: await two.read(path) for path in files} == files
+        await leaseholder.write(path, data)
+    assert {path: await leaseholder.read(path) for path in files} == files
+    assert {path: await reader.read(path) for path in files} == files
     assert site.store.puts - before == 1
     assert not any(MARKER in site.store.get(key) for key in site.store.objects)
 
 
 @pytest.mark.full
 async def test_a_spill_is_encrypted_and_the_compactor_reads_it(site: Site) -> None:
-    one, two = await site.holder(), await site.mount()
-    await one.write("d/largest", marked(SPILL_MAX))  # encrypted, it is too large for a spill
-    await site.spill(one, "d/f")
-    assert await one.read("d/f") == await two.read("d/f") == DATA
-    assert await two.read("d/largest") == marked(SPILL_MAX)
-    known = await MetaSliceService(two.meta).read_with_owners(await two.ino("d/f"), 0)
-    assert await two.data.compactor().read(known.extents[0]._replace(off=7, length=99), known) == DATA[7:106]
+    leaseholder, reader = await site.holder(), await site.mount()
+    await leaseholder.write("d/largest", marked(SPILL_MAX))  # encrypted, it is too large for a spill
+    await site.spill(leaseholder, "d/f")
+    assert await leaseholder.read("d/f") == await reader.read("d/f") == DATA
+    assert await reader.read("d/largest") == marked(SPILL_MAX)
+    chunk_map = await MetaSliceService(reader.meta).read_with_owners(await reader.ino("d/f"), 0)
+    assert await reader.data.compactor().read(chunk_map.extents[0]._replace(off=7, length=99), chunk_map) == DATA[7:106]
 
 
-async def test_packs_and_spills_get_a_new_key_that_their_reader_has_yet_to_read(site: Site) -> None:
-    one, two = await site.holder(), await site.mount()
+async def test_packs_and_spills_use_a_rotated_key_that_readers_load_on_demand(site: Site) -> None:
+    leaseholder, reader = await site.holder(), await site.mount()
     for name in "ab":  # the second one reserves the number of the next pack
-        await one.write(f"d/{name}", DATA)
-    first = await site.add_key(one, two)
-    await site.holder(one, "new")
-    await one.write("new/packed", DATA)
-    await one.sync()
-    assert (await extent_of(one, "new/packed")).slice >= first
-    await site.spill(one, "new/spilled")
+        await leaseholder.write(f"d/{name}", DATA)
+    first = await site.add_key(leaseholder, reader)
+    await site.holder(leaseholder, "new")
+    await leaseholder.write("new/packed", DATA)
+    await leaseholder.sync()
+    assert (await extent_of(leaseholder, "new/packed")).slice >= first
+    await site.spill(leaseholder, "new/spilled")
     for path in ("new/spilled", "new/packed", "d/a"):
-        assert await two.read(path) == DATA
+        assert await reader.read(path) == DATA
 
 
 @pytest.fixture
@@ -146,24 +147,24 @@ def flowing(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Mirrors lag while this is clear."""
     event, take = asyncio.Event(), Follower._take
 
-    async def later(*arguments: Any) -> None:
+    async def delayed_take(*arguments: Any) -> None:
         await event.wait()
         await take(*arguments)
 
     event.set()
-    monkeypatch.setattr(Follower, "_take", later)
+    monkeypatch.setattr(Follower, "_take", delayed_take)
     return event
 
 
 @pytest.mark.full
-async def test_mounts_at_a_mirror_that_lags_behind_a_new_key(site: Site, flowing: asyncio.Event) -> None:
-    one, copy = await site.holder(), await site.mirror()
+async def test_mounts_keep_working_at_a_mirror_that_lags_behind_a_key_rotation(site: Site, flowing: asyncio.Event) -> None:
+    leaseholder, copy = await site.holder(), await site.mirror()
     writer, reader = await site.mount(copy), await site.mount(copy, options=pb.Attach(consistency=pb.LOCAL))
     await writer.write("before", DATA)
     flowing.clear()
-    first = await site.add_key(one, writer)
-    await site.holder(one, "new")
-    await site.spill(one, "new/spilled")
+    first = await site.add_key(leaseholder, writer)
+    await site.holder(leaseholder, "new")
+    await site.spill(leaseholder, "new/spilled")
     writing = asyncio.ensure_future(writer.write("after", DATA))
     assert (await reader.read("before"), await reader.find("new")) == (DATA, None)
     flowing.set()
@@ -171,12 +172,12 @@ async def test_mounts_at_a_mirror_that_lags_behind_a_new_key(site: Site, flowing
     assert (await extent_of(writer, "after")).slice >= first
     await equal(site.source, copy)
     await until(lambda: reader.find("after"))
-    for mount in (reader, writer, one):
+    for mount in (reader, writer, leaseholder):
         assert [await mount.read(path) for path in ("new/spilled", "new/first", "before", "after")] == [DATA] * 4
 
 
 @pytest.mark.full
-async def test_a_mirror_is_promoted_before_it_has_a_key_that_its_mount_knows(site: Site, flowing: asyncio.Event) -> None:
+async def test_data_stays_readable_if_a_mirror_is_promoted_without_the_newest_key(site: Site, flowing: asyncio.Event) -> None:
     await site.holder()
     copy = await site.mirror()
     writer = await site.mount(copy)
@@ -187,7 +188,8 @@ async def test_a_mirror_is_promoted_before_it_has_a_key_that_its_mount_knows(sit
     await promote(copy, force=True)
     site.source = copy
     await until(lambda: writer.meta.attachment.cluster == copy.server.cluster_id)
-    writer.meta.slice_ids.clear()  # as if it had used them up: the next ones had the lost key at the source
+    # Force a new allocation. At the source, the next slice numbers belonged to the lost key.
+    writer.meta.slice_ids.clear()
     await writer.write("after", DATA)
     await site.add_key(writer)
     await writer.write("last", DATA)

@@ -1,4 +1,4 @@
-"""Partial leases: a mount holds a large directory, and only some of its entries. Here, 3 entries are many."""
+"""Partial leases: a mount leases a large directory but loads only some entries. Here, 3 entries count as large."""
 
 from __future__ import annotations
 
@@ -33,16 +33,17 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Mount `one` has a partial lease on `d`, where the other has made files."""
-    async with scene(tmp_path) as made:
-        await made.two.mkdir("d")
+    """Mount `one` has a partial lease on `d`, where mount `two` has created files."""
+    async with scene(tmp_path) as mounts:
+        await mounts.two.mkdir("d")
         for name in OLD:
-            await made.two.write(f"d/{name}", name.encode())
-        await made.two.sync()
-        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))  # no lease covers such a file
-        await made.one.take("d")
-        assert made.one.meta.router.state.partial.rests
-        yield made
+            await mounts.two.write(f"d/{name}", name.encode())
+        await mounts.two.sync()
+        # A lease does not cover files that another mount has open.
+        await until(lambda: not len(mounts.harness.server.leader_state.tables.open_files))
+        await mounts.one.take("d")
+        assert mounts.one.meta.router.state.partial.rests
+        yield mounts
 
 
 @pytest.fixture
@@ -79,10 +80,10 @@ async def test_a_listing_by_name_has_the_changes_of_the_leaseholder(both: Scene,
     for mount in (both.one, both.two):
         assert await both.one.holds(directory)
         items, following = await mount.fs.listings.by_name(await both.one.ino(directory), b"p", 9)
-        assert ([(one.name, one.attr.fields.size) for one in items], following) == ([(b"x", 4), (b"z", 4)], None)
+        assert ([(entry.name, entry.attr.fields.size) for entry in items], following) == ([(b"x", 4), (b"z", 4)], None)
 
 
-async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Scene) -> None:
+async def test_loading_entries_does_not_restore_names_removed_in_the_journal(both: Scene) -> None:
     both.store.open.clear()
     await both.one.write("d/waits for its pack", bytes(9000))
     for name in ("old5", "old6", "old4"):
@@ -94,7 +95,7 @@ async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Sc
 
 
 @pytest.mark.full
-async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene) -> None:
+async def test_other_mounts_see_changes_to_a_file_loaded_after_the_lease_was_granted(both: Scene) -> None:
     ino = await both.two.ino("d/old7")  # cached
     await both.one.take("d")
     await both.one.rename("d/old7", "d/moved")
@@ -104,25 +105,25 @@ async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene
 
 
 @pytest.mark.full
-async def test_a_listing_brings_no_contents_that_the_journal_has_replaced(both: Scene) -> None:
-    one = both.one
+async def test_a_listing_does_not_cache_contents_replaced_in_the_journal(both: Scene) -> None:
+    leaseholder = both.one
     for name in ("old7", "old8"):
-        await one.rename(f"d/{name}", f"d/{name}.loaded")
-    await one.sync()
+        await leaseholder.rename(f"d/{name}", f"d/{name}.loaded")
+    await leaseholder.sync()
     both.store.open.clear()
     for name, data in (("old8", bytes(9000)), ("old7", b"new7")):  # the second waits for the pack of the first
-        ino = await one.ino(f"d/{name}.loaded")
-        opened = await answer(one.fs.io.open(ino, os.O_WRONLY, USER))
-        await write(one.fs, ino, opened.fh, 0, data)
-        await close(one.fs, ino, opened.fh)
-    await one.fs.listings.with_maps(await one.ino("d"))
+        ino = await leaseholder.ino(f"d/{name}.loaded")
+        opened = await answer(leaseholder.fs.io.open(ino, os.O_WRONLY, USER))
+        await write(leaseholder.fs, ino, opened.fh, 0, data)
+        await close(leaseholder.fs, ino, opened.fh)
+    await leaseholder.fs.listings.with_maps(await leaseholder.ino("d"))
     both.store.open.set()
     await both.two.find("d/missing")  # recalls the lease
-    assert await one.read("d/old7.loaded") == b"new7"
+    assert await leaseholder.read("d/old7.loaded") == b"new7"
 
 
 @pytest.mark.full
-async def test_a_directory_without_local_entries_is_not_empty(both: Scene) -> None:
+async def test_rmdir_fails_if_the_directory_has_only_unloaded_entries(both: Scene) -> None:
     await both.one.take("")
     with pytest.raises(FsError, match="ENOTEMPTY"):
         await answer(both.one.fs.names.rmdir(both.one.fs.root, b"d", USER))
@@ -147,7 +148,7 @@ async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, mo
 
 
 @pytest.mark.full
-async def test_random_changes_in_partial_directories(
+async def test_mounts_stay_coherent_under_random_changes_with_partial_leases(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, budget: Budget
 ) -> None:
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)

@@ -1,4 +1,4 @@
-"""The run that a leaseholder keeps open, and its way for the first commit of a file, give the results of single operations."""
+"""A leaseholder's open run, and its fast path for a file's first commit, give the same results as single operations."""
 
 from __future__ import annotations
 
@@ -41,8 +41,11 @@ def test_a_local_create_encodes_no_inode(monkeypatch: pytest.MonkeyPatch) -> Non
     assert state.store.inode(10).parent == TOP
 
 
-def any_change(rng: random.Random, state: LocalState, number: int) -> pb.Request:
-    """Mostly like the last one, so that templates are used. `number`: a new one, and the time."""
+def random_change(rng: random.Random, state: LocalState, number: int) -> pb.Request:
+    """Return a random change, usually similar to the previous one so that templates are reused.
+
+    `number` is an unused inode or slice number, and also the current time.
+    """
 
     def mostly(usual: object, *others: object) -> object:
         return usual if rng.random() < 0.9 else rng.choice(others)
@@ -53,8 +56,8 @@ def any_change(rng: random.Random, state: LocalState, number: int) -> pb.Request
     name = mostly(b"%d" % number, b"a", b"b", b"", b".", b"a/b", b"x" * 256)
     kind = rng.choices(("create", "commit", "other"), (5, 3, 2))[0]
     if kind == "create":
-        asked = {"mode": mostly(0o666, *MODES), "umask": mostly(0o22, 0), "cred": mostly(USERS[2], ROOT, *USERS)}
-        return pb.Request(create=pb.Create(parent=parent, name=name, ino=number, exclusive=rng.random() < 0.5, **asked))
+        fields = {"mode": mostly(0o666, *MODES), "umask": mostly(0o22, 0), "cred": mostly(USERS[2], ROOT, *USERS)}
+        return pb.Request(create=pb.Create(parent=parent, name=name, ino=number, exclusive=rng.random() < 0.5, **fields))
     if kind == "commit":
         size, spills = rng.choice((1, 100, 4096, 4097, 40_000)), rng.random() < 0.5
         off = mostly(0, size - 1)
@@ -89,7 +92,7 @@ def outcome(state: LocalState, request: pb.Request, now_ns: int) -> object:
         return 0
 
 
-def everything(state: LocalState) -> object:
+def full_state(state: LocalState) -> object:
     store = state.store
     records = {key: store.get(key) for key in [*store._values, *store._unencoded]}
     return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories]
@@ -97,7 +100,7 @@ def everything(state: LocalState) -> object:
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=10)
-def test_the_open_run_does_what_runs_of_one_do(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_open_run_gives_the_same_results_as_single_step_runs(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     prepared, prepare = Counter[int](), inode_creation.prepare
     monkeypatch.setattr(inode_creation, "prepare", lambda txn, *rest: prepared.update([id(txn)]) or prepare(txn, *rest))
     saved = []
@@ -106,11 +109,11 @@ def test_the_open_run_does_what_runs_of_one_do(budget: Budget, monkeypatch: pyte
         single._commit = partial(commit_slices.apply, single.store)
         prepared.clear()
         for number in range(10, 110):
-            request = any_change(rng, single, number)
+            request = random_change(rng, single, number)
             single._begin_run()
             assert outcome(long, request, number) == outcome(single, request, number), (seed, request)
             if rng.random() < 0.03 and (ino := max(single.inodes)) != TOP:
                 assert long.drop(ino) == single.drop(ino)
         saved.append(prepared[id(single.store)] - prepared[id(long.store)])
-        assert everything(long) == everything(single), seed
+        assert full_state(long) == full_state(single), seed
     assert sum(saved) > 15 * len(saved)

@@ -38,19 +38,19 @@ def small_windows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path, trash_days=1) as made:
-        yield made
+    async with scene(tmp_path, trash_days=1) as mounts:
+        yield mounts
 
 
 async def change(mount: Mount, kind: str, path: str, **fields: Any) -> None:
     await mount.meta.change(pb.Request(**{kind: {"ino": await mount.ino(path), **fields}}))
 
 
-async def fill(mount: Mount, directory: str, who: Caller = ANN) -> int:
-    """How many empty files fit."""
+async def fill(mount: Mount, directory: str, caller: Caller = ANN) -> int:
+    """Create empty files until the quota is exhausted, and return how many were created."""
     for n in range(1000):
         try:
-            await mount.write(f"{directory}/{who.uid}-{n}", who=who)
+            await mount.write(f"{directory}/{caller.uid}-{n}", who=caller)
         except FsError as error:
             assert error.errno == errno.EDQUOT  # noqa: PT017
             return n
@@ -58,7 +58,7 @@ async def fill(mount: Mount, directory: str, who: Caller = ANN) -> int:
 
 
 async def answer_without_sending(both: Scene) -> None:
-    """Mount `one` has answered 20 MiB for ANN, which wait behind a pack."""
+    """Make mount `one` allocate 20 MiB for ANN locally. The change waits in the journal behind a pack."""
     await both.one.mkdir("held")
     await both.one.write("held/first", b"reserves quota for further writes", who=ANN)
     await both.one.write("held/f", bytes(9000), who=ANN)
@@ -69,7 +69,7 @@ async def answer_without_sending(both: Scene) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize(("kind", "number"), [(QUOTA_USER, 7), (QUOTA_USER, DEFAULT_ID), (QUOTA_GROUP, 99)])
 async def test_holders_fill_the_quota_of_an_owner_exactly(both: Scene, small_windows: None, kind: int, number: int) -> None:
-    """The group is that of setgid directories. The limit comes while the mounts hold them."""
+    """The files inherit their group from setgid directories. The limit is set while these directories are leased."""
     places = ((both.one, "one"), (both.two, "two"))
     for mount, path in places:
         await mount.mkdir(path)
@@ -79,11 +79,11 @@ async def test_holders_fill_the_quota_of_an_owner_exactly(both: Scene, small_win
         await mount.take(path)
         await mount.write(f"{path}/first", who=ANN)
         assert await mount.holds(f"{path}/first")
-    fit = sum(await asyncio.gather(*[fill(mount, path) for mount, path in places]))
-    assert fit == (96 if kind == QUOTA_GROUP else 98)
+    created = sum(await asyncio.gather(*[fill(mount, path) for mount, path in places]))
+    assert created == (96 if kind == QUOTA_GROUP else 98)
 
 
-async def test_an_owner_close_to_the_limit_leaves_the_leases_of_others_alone(both: Scene) -> None:
+async def test_an_owner_near_the_limit_causes_no_recall_for_other_owners(both: Scene) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, inodes=5)
     await both.limit_owner(QUOTA_USER, BEN.uid, bytes=1 << 30)
     for path in ("ann", "ben"):
@@ -98,29 +98,29 @@ async def test_an_owner_close_to_the_limit_leaves_the_leases_of_others_alone(bot
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("way", ["fallocate", "chown", "chown in progress", "clone", "after its journal"])
-async def test_a_change_at_the_service_does_not_take_the_quota_of_a_holder(both: Scene, way: str) -> None:
+@pytest.mark.parametrize("operation", ["fallocate", "chown", "chown in progress", "clone", "after its journal"])
+async def test_a_remote_change_cannot_use_quota_reserved_by_a_leaseholder(both: Scene, operation: str) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
-    two, size = both.two, (245 if way == "clone" else 490) * MIB
-    await two.write("large", who=BEN if way.startswith("chown") else ANN)
-    if way in ("chown", "clone"):
-        await change(two, "fallocate", "large", length=size)
-    ino = await two.ino("large")
-    await two.mkdir("own")
-    await change(two, "setattr", "", valid=SetAttrValid.MODE, mode=0o777)
+    other_mount, size = both.two, (245 if operation == "clone" else 490) * MIB
+    await other_mount.write("large", who=BEN if operation.startswith("chown") else ANN)
+    if operation in ("chown", "clone"):
+        await change(other_mount, "fallocate", "large", length=size)
+    ino = await other_mount.ino("large")
+    await other_mount.mkdir("own")
+    await change(other_mount, "setattr", "", valid=SetAttrValid.MODE, mode=0o777)
     await answer_without_sending(both)
-    if way == "after its journal":
-        await two.write("own/large", who=ANN)
-        ino = await two.ino("own/large")
-    grow, give = {"fallocate": {"ino": ino, "length": size}}, {"setattr": {"ino": ino, "valid": SetAttrValid.UID, "uid": 7}}
-    clone = {"clone": {"ino": ino, "parent": two.fs.root, "name": b"copy", "cred": {"uid": ANN.uid}}}
-    changes = {"chown": [give], "chown in progress": [give, grow], "clone": [clone]}.get(way, [grow])
+    if operation == "after its journal":
+        await other_mount.write("own/large", who=ANN)
+        ino = await other_mount.ino("own/large")
+    grow, chown = {"fallocate": {"ino": ino, "length": size}}, {"setattr": {"ino": ino, "valid": SetAttrValid.UID, "uid": 7}}
+    clone = {"clone": {"ino": ino, "parent": other_mount.fs.root, "name": b"copy", "cred": {"uid": ANN.uid}}}
+    changes = {"chown": [chown], "chown in progress": [chown, grow], "clone": [clone]}.get(operation, [grow])
     with pytest.raises(FsError, match="EDQUOT"):
-        await asyncio.gather(*[two.meta.change(pb.Request(**one)) for one in changes])
+        await asyncio.gather(*[other_mount.meta.change(pb.Request(**fields)) for fields in changes])
     await both.one.sync()
 
 
-async def test_an_owner_that_holds_nothing_any_more_gets_the_default_limits(both: Scene) -> None:
+async def test_an_owner_whose_usage_drops_to_zero_gets_the_default_limits(both: Scene) -> None:
     await both.one.write("older than the defaults", who=ANN)
     await both.limit_owner(QUOTA_USER, DEFAULT_ID, inodes=3)
     await both.one.mkdir("d")
@@ -131,7 +131,7 @@ async def test_an_owner_that_holds_nothing_any_more_gets_the_default_limits(both
     assert await fill(both.one, "d") == 3
 
 
-async def test_an_owner_has_no_headroom_that_the_trash_may_take_back(both: Scene) -> None:
+async def test_quota_that_a_trash_restore_could_need_is_not_reserved_for_a_lease(both: Scene) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     await both.one.write("large", who=ANN)
     await change(both.one, "fallocate", "large", length=490 * MIB)
@@ -141,7 +141,7 @@ async def test_an_owner_has_no_headroom_that_the_trash_may_take_back(both: Scene
     assert not await both.one.holds("d/f")
 
 
-async def test_owners_stay_reserved_only_as_long_as_a_lease(both: Scene) -> None:
+async def test_owner_reservations_are_released_with_the_last_lease(both: Scene) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     await answer_without_sending(both)
     await both.two.read("held/first")
@@ -149,28 +149,30 @@ async def test_owners_stay_reserved_only_as_long_as_a_lease(both: Scene) -> None
     assert not both.harness.server.leader_state.leases.headroom.reserved(both.one.meta.session_id)
 
 
-async def test_owners_are_reserved_again_if_a_lease_overtakes_the_end_of_the_last_one(
+async def test_owners_are_reserved_again_if_a_new_lease_overtakes_the_last_release(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
-    one, answers, give = both.one, [], LoggedChanges._return_result
-    await one.mkdir("last")
-    await one.write("last/f", who=ANN)
-    await one.unlink("last/f")
-    await one.sync()
+    leaseholder, answers, return_result = both.one, [], LoggedChanges._return_result
+    await leaseholder.mkdir("last")
+    await leaseholder.write("last/f", who=ANN)
+    await leaseholder.unlink("last/f")
+    await leaseholder.sync()
     with monkeypatch.context() as patch:  # as if another mount were slow to acknowledge
         patch.setattr(LoggedChanges, "_return_result", lambda *args: answers.append(args))
-        removing = asyncio.ensure_future(one.meta.change(pb.Request(rmdir={"parent": one.fs.root, "name": b"last"})))
+        removing = asyncio.ensure_future(
+            leaseholder.meta.change(pb.Request(rmdir={"parent": leaseholder.fs.root, "name": b"last"}))
+        )
         await until(lambda: answers)
-    await one.mkdir("next")
-    give(*answers[0])
+    await leaseholder.mkdir("next")
+    return_result(*answers[0])
     await removing
-    await one.write("next/f", who=ANN)
-    assert await one.holds("next/f")
-    assert both.harness.server.leader_state.leases.headroom.reserved(one.meta.session_id)
+    await leaseholder.write("next/f", who=ANN)
+    assert await leaseholder.holds("next/f")
+    assert both.harness.server.leader_state.leases.headroom.reserved(leaseholder.meta.session_id)
 
 
-async def test_a_mount_reserves_the_owners_that_the_leader_finds_before_it_has_the_directory(both: Scene) -> None:
+async def test_a_mount_reserves_the_owners_that_the_leader_assumes_for_an_unknown_parent(both: Scene) -> None:
     """Otherwise the leader refuses the journal of a restricted mount (growth.py)."""
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     await both.one.mkdir("shared")
@@ -184,17 +186,17 @@ async def work(both: Scene, rng: random.Random, worker: int, steps: int) -> None
     mount, top, files = (both.one, both.two)[worker % 2], f"w{worker}", []
     await mount.mkdir(top)
     for step in range(steps):
-        who, kind = rng.choice((ANN, BEN)), rng.randrange(8) if files else 0
+        caller, kind = rng.choice((ANN, BEN)), rng.randrange(8) if files else 0
         try:
             if kind < 3:
-                await mount.write(f"{top}/{step}", who=who)
+                await mount.write(f"{top}/{step}", who=caller)
                 files.append(f"{top}/{step}")
             elif kind < 5:
                 await change(mount, "fallocate", rng.choice(files), length=rng.choice((5000, 60_000, 300_000)))
             elif kind == 5:
-                await change(mount, "setattr", rng.choice(files), valid=rng.choice((2, 4, 6)), uid=who.uid, gid=who.gid)
+                await change(mount, "setattr", rng.choice(files), valid=rng.choice((2, 4, 6)), uid=caller.uid, gid=caller.gid)
             elif kind == 6:
-                await change(mount, "setattr", top, valid=5, mode=rng.choice((0o777, 0o2777)), gid=who.gid)
+                await change(mount, "setattr", top, valid=5, mode=rng.choice((0o777, 0o2777)), gid=caller.gid)
             else:
                 await mount.unlink(files.pop(rng.randrange(len(files))))
         except FsError as error:
@@ -216,5 +218,5 @@ async def test_random_changes_stay_within_the_quotas_of_owners(
             server, volume = both.harness.server, both.one.meta.attachment.volume_id
             assert server.leader_state.leases.recalled
             for kind, number in ((keys.USER, ANN.uid), (keys.USER, BEN.uid), (keys.GROUP, BEN.gid)):
-                held = quotas.of_owner(server.store, volume, kind, number)
-                assert held.bytes <= held.limits.bytes
+                account = quotas.of_owner(server.store, volume, kind, number)
+                assert account.bytes <= account.limits.bytes

@@ -31,16 +31,16 @@ DATA: Final = bytes(range(256)) * 40
 
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    """`one` holds the directory `d`. No timer seals a pack or gives it up."""
+    """Mount `one` has a lease on the directory `d`. The timers that seal or abandon a pack are disabled."""
     monkeypatch.setattr(packer, "OPEN_S", 3600)
     monkeypatch.setattr(packer, "UPLOAD_S", 3600)
-    async with scene(tmp_path) as made:
-        await made.one.mkdir("d")
-        yield made
+    async with scene(tmp_path) as mounts:
+        await mounts.one.mkdir("d")
+        yield mounts
 
 
 @pytest.mark.full
-async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
+async def test_a_thousand_small_files_are_packed_into_a_few_objects(both: Scene) -> None:
     for n in range(1000):
         await both.one.write(f"d/{n}", DATA[n:])
         await asyncio.sleep(0)  # a write under a lease never waits, and the lease must be renewed meanwhile
@@ -50,14 +50,16 @@ async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
         assert await both.two.read(f"d/{n}") == DATA[n:]
 
 
-async def test_beside_another_user_the_journal_waits_for_little_data(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every user's fsync waited for up to 12 MiB of one user's packs."""
+async def test_unstored_pack_data_stays_small_when_users_share_a_slow_store(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: every user's fsync waited for up to 12 MiB of one user's packs."""
     monkeypatch.setattr(packer, "_DELAY_S", -3600)  # every upload is too slow
-    packs, before = both.one.fs.cache.meta.router.journal.packer, fair_shares.USER.set(4001)
+    packs, token = both.one.fs.cache.meta.router.journal.packer, fair_shares.USER.set(4001)
     for n in range(30):
         await both.one.write(f"d/{n}", DATA[n:])
         assert packs.unstored_bytes < packer.WINDOW_MIN + len(DATA)
-    fair_shares.USER.reset(before)
+    fair_shares.USER.reset(token)
     for n in range(30):
         assert await both.two.read(f"d/{n}") == DATA[n:]
 
@@ -65,14 +67,14 @@ async def test_beside_another_user_the_journal_waits_for_little_data(both: Scene
 @pytest.mark.full
 async def test_the_window_of_packs_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packer, "_DELAY_S", 3600)
-    before = fair_shares.USER.set(4001)
+    token = fair_shares.USER.set(4001)
     for n in range(200):
         await both.one.write(f"d/{n}", DATA)
-    fair_shares.USER.reset(before)
+    fair_shares.USER.reset(token)
     assert both.store.puts <= 12
 
 
-async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:
+async def test_reading_a_second_file_of_a_pack_fetches_the_whole_pack(both: Scene) -> None:
     for n in range(8):
         await both.one.write(f"d/{n}", DATA * 6)
     await both.one.sync()
@@ -85,22 +87,22 @@ async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["written", "committed before the close", "copied"])
-async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, how: str) -> None:
-    """So the file survives a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
+@pytest.mark.parametrize("case", ["written", "committed before the close", "copied"])
+async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, case: str) -> None:
+    """This lets the file survive a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
     fs, large = both.one.fs, DATA * 200
     await both.one.write("d/source", large)
     await both.one.write("d/small", DATA)
     attr, opened = await fs.io.create(*await both.one.place("d/large"), 0o644, 0, os.O_WRONLY, USER)
-    if how == "copied":
+    if case == "copied":
         source = await both.one.ino("d/source")
         reading = await fs.io.open(source, os.O_RDONLY, USER)
         await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, len(large), USER)
     else:
         await write(fs, attr.ino, opened.fh, 0, large)
-    if how == "committed before the close":
+    if case == "committed before the close":
         await both.one.data.store()
-    assert (b"large" in both.at_server("d")) == (how == "copied")
+    assert (b"large" in both.at_server("d")) == (case == "copied")
     await close(fs, attr.ino, opened.fh)
     assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
 
@@ -117,7 +119,7 @@ async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: 
     assert times_of(await both.two.find("d/f"))[1] == mtime_ns
 
 
-async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
+async def test_a_rename_reaches_the_service_after_the_data_that_it_publishes(both: Scene) -> None:
     """Invariant L2, for a local rename and for one that the service decides."""
     both.store.open.clear()
     await both.one.write("d/draft", DATA)
@@ -132,7 +134,7 @@ async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
     assert await both.two.read("published/final") == DATA
 
 
-async def test_a_rename_of_a_file_that_is_still_open_follows_its_data(both: Scene) -> None:
+async def test_renaming_an_open_file_commits_its_data_first(both: Scene) -> None:
     attr, opened = await both.one.fs.io.create(*await both.one.place("d/draft"), 0o644, 0, os.O_WRONLY, USER)
     await write(both.one.fs, attr.ino, opened.fh, 0, DATA)
     await both.one.rename("d/draft", "d/final")
@@ -170,7 +172,7 @@ async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypa
 
 
 @pytest.mark.full
-async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
+async def test_writers_block_when_too_much_data_awaits_upload(both: Scene) -> None:
     async def write_much() -> None:
         for n in range(20):
             await both.one.write(f"d/{n}", DATA * 100)
@@ -204,20 +206,20 @@ async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) 
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["unlink", "truncate", "overwrite", "append"])
-async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str) -> None:
+@pytest.mark.parametrize("operation", ["unlink", "truncate", "overwrite", "append"])
+async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, operation: str) -> None:
     """Invariant L5."""
     await both.one.write("d/first", DATA)
-    if how == "unlink":
+    if operation == "unlink":
         await both.one.unlink("d/first")
     else:
-        await both.one.write("d/first", DATA[::-1], {"truncate": os.O_TRUNC, "overwrite": 0, "append": os.O_APPEND}[how])
+        await both.one.write("d/first", DATA[::-1], {"truncate": os.O_TRUNC, "overwrite": 0, "append": os.O_APPEND}[operation])
     await both.one.write("d/second", DATA[1:])
     assert await both.two.read("d/second") == DATA[1:]
-    assert both.store.puts == (1 if how == "append" else 2)
+    assert both.store.puts == (1 if operation == "append" else 2)
 
 
-async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: Scene) -> None:
+async def test_contents_evicted_from_memory_are_read_from_the_pack(both: Scene) -> None:
     both.one.meta.router.state.contents_max = len(DATA)
     for name in "ab":
         await both.one.write(f"d/{name}", DATA)
@@ -226,7 +228,7 @@ async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: S
     assert await both.one.holds("d/a")
 
 
-async def test_close_waits_for_the_store_if_the_volume_allows_no_data_in_the_metadata(tmp_path: Path) -> None:
+async def test_close_waits_for_the_store_if_inline_data_is_disabled(tmp_path: Path) -> None:
     async with scene(tmp_path, inline_bytes=0) as both:
         await both.one.mkdir("d")
         await both.one.write("d/f", DATA)
@@ -236,30 +238,31 @@ async def test_close_waits_for_the_store_if_the_volume_allows_no_data_in_the_met
 async def test_compaction_sees_the_pack_and_not_the_local_copy(both: Scene) -> None:
     for name in "ab":
         await both.one.write(f"d/{name}", DATA)
-    known = await MetaSliceService(both.one.meta).read_with_owners(await both.one.ino("d/b"), 0)
-    assert (known.inline, list(known.owners.values())) == ({}, [2])
+    chunk_map = await MetaSliceService(both.one.meta).read_with_owners(await both.one.ino("d/b"), 0)
+    assert (chunk_map.inline, list(chunk_map.owners.values())) == ({}, [2])
 
 
-async def test_a_removal_shows_at_once_in_a_trash_that_was_listed_before(tmp_path: Path) -> None:
-    async def listed(ino: int) -> list[int]:
+async def test_a_removal_appears_immediately_in_a_previously_listed_trash(tmp_path: Path) -> None:
+    async def list_inodes(ino: int) -> list[int]:
         opened = await answer(fs.listings.opendir(ino, USER))
         items = []
-        while more := await answer(fs.listings.readdir(ino, opened.fh, items[-1].cookie if items else 0, plus=False)):
-            items += more
+        while page := await answer(fs.listings.readdir(ino, opened.fh, items[-1].cookie if items else 0, plus=False)):
+            items += page
         fs.listings.releasedir(ino, opened.fh)
-        return [one.ino for one in items if one.name.strip(b".")]
+        return [entry.ino for entry in items if entry.name.strip(b".")]
 
-    async with scene(tmp_path, trash_days=1) as made:
-        fs, now_ns = made.one.fs, time.time_ns()
-        made.harness.server.resources.time.clock_ns = lambda: now_ns  # the hour must not end
-        await made.one.mkdir("d")
-        await made.one.write("d/f", DATA)
-        await made.one.unlink("d/f")
-        await made.one.sync()
-        place = await made.one.ino(".trash")
-        while (await answer(fs.attributes.getattr(below := (await listed(place))[0], None))).inode_flags & TRASH:
+    async with scene(tmp_path, trash_days=1) as mounts:
+        fs, now_ns = mounts.one.fs, time.time_ns()
+        # Freeze the clock, so that both removals fall into the same hour.
+        mounts.harness.server.resources.time.clock_ns = lambda: now_ns
+        await mounts.one.mkdir("d")
+        await mounts.one.write("d/f", DATA)
+        await mounts.one.unlink("d/f")
+        await mounts.one.sync()
+        place = await mounts.one.ino(".trash")
+        while (await answer(fs.attributes.getattr(below := (await list_inodes(place))[0], None))).inode_flags & TRASH:
             place = below
-        assert len(await listed(place)) == 1
-        await made.one.write("d/f", DATA)  # its pack holds the removal back
-        await made.one.unlink("d/f")
-        assert len(await listed(place)) == 2
+        assert len(await list_inodes(place)) == 1
+        await mounts.one.write("d/f", DATA)  # its pack holds the removal back
+        await mounts.one.unlink("d/f")
+        assert len(await list_inodes(place)) == 2

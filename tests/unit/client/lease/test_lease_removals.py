@@ -1,4 +1,4 @@
-"""A mount removes what another one has written, with few requests."""
+"""A mount needs few requests to remove a tree that another mount has written."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.unit.client.lease_scene import Mount, Scene, scene
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path, trash_days=1) as made:
-        yield made
+    async with scene(tmp_path, trash_days=1) as mounts:
+        yield mounts
 
 
 @pytest.fixture
@@ -45,15 +45,16 @@ async def write_tree(both: Scene, directories: int, files: int) -> None:
         for file in range(files):
             await both.two.write(f"tree/{directory}/{file}")
     await both.two.sync()
-    await until(lambda: not len(both.harness.server.leader_state.tables.open_files))  # no lease covers such a file
+    # A lease does not cover files that another mount has open.
+    await until(lambda: not len(both.harness.server.leader_state.tables.open_files))
 
 
-async def listed(mount: Mount, ino: int) -> list[str]:
-    return [one.name.decode() for one in (await mount.meta.read(pb.Request(readdir={"ino": ino}))).entries]
+async def list_names(mount: Mount, ino: int) -> list[str]:
+    return [entry.name.decode() for entry in (await mount.meta.read(pb.Request(readdir={"ino": ino}))).entries]
 
 
 async def remove_directory(mount: Mount, path: str) -> None:
-    for name in await listed(mount, await mount.ino(path)):
+    for name in await list_names(mount, await mount.ino(path)):
         await mount.unlink(f"{path}/{name}")
     await answer(mount.fs.names.rmdir(*await mount.place(path), USER))
 
@@ -67,11 +68,11 @@ async def test_only_the_first_directory_of_a_tree_is_removed_without_a_lease(
     for directory in range(12):
         await remove_directory(both.one, f"tree/{directory}")
     assert (sent["unlink"], sent["rmdir"]) == (min(files, demand.CHANGES_MIN - 1), 1)
-    assert not await listed(both.two, await both.two.ino("tree"))
+    assert not await list_names(both.two, await both.two.ino("tree"))
 
 
 @pytest.mark.full
-async def test_scattered_removals_soon_take_no_leases(both: Scene, sent: Counter[str]) -> None:
+async def test_scattered_removals_soon_stop_requesting_leases(both: Scene, sent: Counter[str]) -> None:
     await write_tree(both, 12, 2)
     await remove_directory(both.one, "tree/0")
     for directory in range(1, 12):
@@ -80,18 +81,18 @@ async def test_scattered_removals_soon_take_no_leases(both: Scene, sent: Counter
 
 
 @pytest.mark.parametrize(("is_removal", "changes"), [(True, 12), (False, 124)])
-def test_removals_are_worth_a_large_directory_sooner(is_removal: bool, changes: int) -> None:
-    wanted = demand.Demand(lambda: 0.0)
-    *earlier, last = [wanted.count(1, saves_lease=False, is_removal=is_removal) for _ in range(changes)]
+def test_removals_trigger_a_lease_on_a_large_directory_sooner_than_other_changes(is_removal: bool, changes: int) -> None:
+    lease_demand = demand.Demand(lambda: 0.0)
+    *earlier, last = [lease_demand.count(1, saves_lease=False, is_removal=is_removal) for _ in range(changes)]
     assert max(earlier) <= footprint.WHOLE_ENTRIES_MAX < last
 
 
 def test_the_removal_of_a_tree_leaves_a_contended_directory_shared() -> None:
-    wanted = demand.Demand(lambda: 0.0)
-    wanted.count(1, saves_lease=False, is_removal=True)
-    wanted.removed(1)
-    wanted.changed_elsewhere(2)
-    assert [bool(wanted.count(ino, saves_lease=False, is_removal=True)) for ino in (2, 3)] == [False, True]
+    lease_demand = demand.Demand(lambda: 0.0)
+    lease_demand.count(1, saves_lease=False, is_removal=True)
+    lease_demand.removed(1)
+    lease_demand.changed_elsewhere(2)
+    assert [bool(lease_demand.count(ino, saves_lease=False, is_removal=True)) for ino in (2, 3)] == [False, True]
 
 
 async def test_removals_do_not_wait_for_the_journal(both: Scene) -> None:
@@ -108,18 +109,18 @@ async def test_removals_do_not_wait_for_the_journal(both: Scene) -> None:
 
 async def test_reads_of_the_trash_and_of_a_removed_directory_wait_for_the_journal(both: Scene) -> None:
     await write_tree(both, 3, 1)
-    one = both.one
+    leaseholder = both.one
     for directory in range(2):
-        await remove_directory(one, f"tree/{directory}")
-    await one.take("")
-    trash, removed = await one.ino(".trash"), await one.ino("tree/2")
+        await remove_directory(leaseholder, f"tree/{directory}")
+    await leaseholder.take("")
+    trash, removed = await leaseholder.ino(".trash"), await leaseholder.ino("tree/2")
     both.store.open.clear()
-    await one.write("holds the journal back", bytes(9000))
-    await remove_directory(one, "tree/2")
+    await leaseholder.write("holds the journal back", bytes(9000))
+    await remove_directory(leaseholder, "tree/2")
     requests = [pb.Request(getattr={"ino": ino}) for ino in (trash, removed)]
-    requests.append(pb.Request(lookup={"parent": one.fs.root, "name": b".trash"}))
-    answers = [one.meta.read(request) for request in requests]
-    await one.meta.read(pb.Request(confirm={}))
-    assert not any(waiting.done() for waiting in answers)
+    requests.append(pb.Request(lookup={"parent": leaseholder.fs.root, "name": b".trash"}))
+    answers = [leaseholder.meta.read(request) for request in requests]
+    await leaseholder.meta.read(pb.Request(confirm={}))
+    assert not any(reply.done() for reply in answers)
     both.store.open.set()
     await asyncio.gather(*answers)

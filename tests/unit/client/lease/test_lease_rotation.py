@@ -18,24 +18,24 @@ from tests.unit.client.lease_scene import Mount, Scene, scene
 
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    """`d` is shared, and only a rotation can bring its lease. No quantum is ever overdue."""
+    """Two mounts share `d`, and can get its lease only through a rotation. Quanta never become overdue."""
     monkeypatch.setattr(rotations, "QUANTUM_MAX_S", math.inf)
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
-    async with scene(tmp_path) as made:
-        await made.one.mkdir("d")
-        await made.two.write("d/old", b"old")
-        yield made
+    async with scene(tmp_path) as mounts:
+        await mounts.one.mkdir("d")
+        await mounts.two.write("d/old", b"old")
+        yield mounts
 
 
-async def ask(mount: Mount, ino: int, step: int = pb.RotateLease.ENQUEUE) -> int:
+async def rotate_lease(mount: Mount, ino: int, step: int = pb.RotateLease.ENQUEUE) -> int:
     return (await mount.meta.read(pb.Request(rotate_lease={"ino": ino, "action": step}))).rotation_size
 
 
 def join(mount: Mount, ino: int) -> None:
-    own = mount.meta.router.held.rotation
-    while not own.directory:
-        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
-        own.changed_elsewhere(ino, overlaps=True)
+    mount_rotation = mount.meta.router.held.rotation
+    while not mount_rotation.directory:
+        mount_rotation.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
+        mount_rotation.changed_elsewhere(ino, overlaps=True)
 
 
 @pytest.mark.full
@@ -59,55 +59,58 @@ async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, mon
 
 
 @pytest.mark.parametrize(("step", "members"), [(pb.RotateLease.LEAVE, 1), (pb.RotateLease.GIVE_UP, 0)])
-async def test_only_a_member_waits_and_only_for_the_directory(both: Scene, step: int, members: int) -> None:
+async def test_a_rotation_delays_only_its_members_and_only_in_its_directory(both: Scene, step: int, members: int) -> None:
     ino, file = await both.two.ino("d"), await both.two.ino("d/old")
-    assert await ask(both.one, ino) == 1
+    assert await rotate_lease(both.one, ino) == 1
     await both.two.write("d/outsider")
-    queued = asyncio.ensure_future(ask(both.two, ino))
+    queued = asyncio.ensure_future(rotate_lease(both.two, ino))
     await until(lambda: both.harness.server.leader_state.tables.leases.rotations.size(both.two.meta.session_id))
     held_back = both.two.meta.change(pb.Request(unlink={"parent": ino, "name": b"outsider"}))
     await both.two.meta.read(pb.Request(getattr={"ino": file}))
     await both.two.write("elsewhere")
     assert b"outsider" in both.at_server("d")
-    await ask(both.one, ino, step)
+    await rotate_lease(both.one, ino, step)
     await held_back
     assert await queued == members
 
 
 async def test_a_directory_with_subdirectories_has_no_rotation(both: Scene) -> None:
-    assert await ask(both.one, both.one.fs.root) == 0
+    assert await rotate_lease(both.one, both.one.fs.root) == 0
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("is_contended", "caches_names"), [(True, False), (True, True), (False, False)])
-async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
+async def test_a_mount_rotates_only_in_a_contended_directory_without_cached_names(
     both: Scene, is_contended: bool, caches_names: bool
 ) -> None:
-    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    ino, mount_rotation = await both.one.ino("d"), both.one.meta.router.held.rotation
     both.one.meta.events.caches_names.subscribe(lambda _: caches_names)
     for _ in range(2 * rotation.SAMPLE_CHANGES):
-        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
+        mount_rotation.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
         if is_contended:
-            own.changed_elsewhere(ino, overlaps=True)
-    assert bool(own.directory) == (is_contended and not caches_names)
+            mount_rotation.changed_elsewhere(ino, overlaps=True)
+    assert bool(mount_rotation.directory) == (is_contended and not caches_names)
 
 
-async def test_a_mount_that_closes_in_its_quantum_leaves_nothing_behind(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_mount_that_closes_during_its_quantum_leaves_the_rotation(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rotation, "_IDLE_S", 600)
-    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    ino, mount_rotation = await both.one.ino("d"), both.one.meta.router.held.rotation
     join(both.one, ino)
-    await until(lambda: own.has_quantum)
+    await until(lambda: mount_rotation.has_quantum)
     await both.one.fs.close()
     await both.one.meta.close()
-    assert not own.directory
-    assert await ask(both.two, ino) == 1
+    assert not mount_rotation.directory
+    assert await rotate_lease(both.two, ino) == 1
 
 
 @pytest.mark.parametrize("ending", ["leave", "give up", "reconnect"])
-async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene, ending: str) -> None:
-    """Releases wait for the opens in flight, and after a second, all requests behind the next open wait for the releases."""
+async def test_a_create_that_waits_for_a_quantum_blocks_no_other_request(both: Scene, ending: str) -> None:
+    """Such a create must not count as an open in flight.
+
+    Releases wait for the opens in flight, and after a second, all requests behind the next open wait for the releases.
+    """
     ino, meta = await both.two.ino("d"), both.two.meta
-    await ask(both.one, ino)
+    await rotate_lease(both.one, ino)
     join(both.two, ino)
     await until(lambda: both.harness.server.leader_state.tables.leases.rotations.size(meta.session_id))
     waiting = meta.change(pb.Request(create={"parent": ino, "name": b"new", "mode": 0o644}))
@@ -118,19 +121,19 @@ async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene,
         assert not waiting.done()
         if ending == "reconnect":
             meta.connector.reconnect("a test")
-        await ask(both.one, ino, pb.RotateLease.GIVE_UP if ending == "give up" else pb.RotateLease.LEAVE)
+        await rotate_lease(both.one, ino, pb.RotateLease.GIVE_UP if ending == "give up" else pb.RotateLease.LEAVE)
         await waiting
     assert await both.one.find("d/new")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("has_overlapped", [False, True])
-async def test_after_one_overlap_every_notification_counts(
+async def test_after_one_overlapping_change_every_notification_counts_as_contention(
     both: Scene, monkeypatch: pytest.MonkeyPatch, has_overlapped: bool
 ) -> None:
-    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    ino, mount_rotation = await both.one.ino("d"), both.one.meta.router.held.rotation
     for number in range(2 * rotation.SAMPLE_CHANGES):
-        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
+        mount_rotation.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
         monkeypatch.setattr(rotation, "QUIET_S", DEADLINE_S if number else 0)  # the first notification expires at once
-        own.changed_elsewhere(ino, overlaps=has_overlapped and not number)
-    assert bool(own.directory) == has_overlapped
+        mount_rotation.changed_elsewhere(ino, overlaps=has_overlapped and not number)
+    assert bool(mount_rotation.directory) == has_overlapped

@@ -1,4 +1,4 @@
-"""A mount empties the trash under leases, which allow only removals and do not keep the service out."""
+"""A mount empties the trash under leases, which allow only removals and do not block the service's own changes."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ def _independent_of_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with scene(tmp_path, trash_days=1) as made:
-        yield made
+    async with scene(tmp_path, trash_days=1) as mounts:
+        yield mounts
 
 
-PLACE = f".trash/2026-01-01-00/{USER.uid}"
+USER_TRASH = f".trash/2026-01-01-00/{USER.uid}"
 
 
 def writes(both: Scene) -> Writes:
     return both.harness.server.leader_state.writes
 
 
-async def listed(mount: Mount, path: str = PLACE) -> list[str]:
+async def list_paths(mount: Mount, path: str = USER_TRASH) -> list[str]:
     page = await mount.meta.read(pb.Request(readdir={"ino": await mount.ino(path), "limit": 4096}))
     return [f"{path}/{entry.name.decode()}" for entry in page.entries]
 
 
-async def empty(mount: Mount, ino: int) -> None:
+async def empty_directory(mount: Mount, ino: int) -> None:
     for entry in (await mount.meta.read(pb.Request(readdir={"ino": ino, "limit": 4096}))).entries:
         if entry.type == DIRECTORY_TYPE:
-            await empty(mount, entry.ino)
+            await empty_directory(mount, entry.ino)
             await mount.fs.names.rmdir(ino, entry.name, USER)
         else:
             await mount.fs.names.unlink(ino, entry.name, USER)
@@ -64,14 +64,14 @@ async def open_removed(mount: Mount, ino: int) -> int:
 
 
 async def fill_trash(both: Scene, directories: int, *, whole: bool = False) -> None:
-    """Remove a tree with 16 files in each directory: `whole`, or name by name."""
+    """Create a tree with 16 files per directory, and remove it: in one operation if `whole`, otherwise name by name."""
     await both.two.mkdir("tree")
     for directory in range(directories):
         await both.two.mkdir(f"tree/{directory}")
         for file in range(16):
             await both.two.write(f"tree/{directory}/{file}", b"data")
     if not whole:
-        await empty(both.two, await both.two.ino("tree"))
+        await empty_directory(both.two, await both.two.ino("tree"))
     tables = both.harness.server.leader_state.tables
     await tables.leases.answered(tables.leases.everything(both.two.meta.attachment.volume_id))
     await until(lambda: not len(tables.open_files))
@@ -79,9 +79,9 @@ async def fill_trash(both: Scene, directories: int, *, whole: bool = False) -> N
         await writes(both).call(ops.RemoveTree(both.two.fs.root, b"tree", False, ops.ROOT))
 
 
-async def take(mount: Mount, path: str = PLACE) -> list[str]:
-    """Remove files until their directory is leased. Returns the other entries."""
-    paths = await listed(mount, path)
+async def remove_until_leased(mount: Mount, path: str = USER_TRASH) -> list[str]:
+    """Remove files until their directory is leased. Return the paths of the remaining entries."""
+    paths = await list_paths(mount, path)
     while not await mount.holds(path):
         await mount.unlink(paths.pop(0))
     return paths
@@ -89,7 +89,7 @@ async def take(mount: Mount, path: str = PLACE) -> list[str]:
 
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("directories", [4, pytest.param(32, marks=pytest.mark.full)])
-async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, monkeypatch, directories, whole):
+async def test_emptying_the_trash_batches_requests_and_log_entries(both, monkeypatch, directories, whole):
     monkeypatch.setattr("keelfs.core.footprint.WHOLE_ENTRIES_MAX", 32)
     await fill_trash(both, directories, whole=whole)
     store, files = both.harness.server.store, 16 * directories
@@ -101,8 +101,8 @@ async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, 
 
     monkeypatch.setattr(both.one.meta.session, "submit", counted)
     monkeypatch.setattr(store, "on_written", lambda trace: keys_written.append(len(trace) // 2))
-    await empty(both.one, await both.one.ino(PLACE))
-    await until(lambda: not both.at_server(PLACE))
+    await empty_directory(both.one, await both.one.ino(USER_TRASH))
+    await until(lambda: not both.at_server(USER_TRASH))
     await until(lambda: not next(reads.orphans(store), 0))
     assert sent["unlink"] + sent["rmdir"] <= 8
     assert sent["acquire_lease"] + sent["load_entries"] <= directories + 16
@@ -111,64 +111,64 @@ async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, 
 
 
 @pytest.mark.parametrize("remover", ["one", "two"])
-async def test_the_leaseholder_sees_a_new_entry_at_once(both, remover):
+async def test_the_leaseholder_sees_a_new_trash_entry_immediately(both, remover):
     await fill_trash(both, 1)
     mount = getattr(both, remover)
     await mount.mkdir("live")
     await mount.write("live/newcomer")
-    before = await take(both.one)
+    before = await remove_until_leased(both.one)
     await mount.unlink("live/newcomer")
     if mount is both.two:
         await mount.sync()
-    assert [path.rpartition("-")[2] for path in await listed(both.one) if path not in before] == ["newcomer"]
+    assert [path.rpartition("-")[2] for path in await list_paths(both.one) if path not in before] == ["newcomer"]
 
 
-async def test_another_mount_sees_the_removals(both):
+async def test_another_mount_sees_removals_from_a_leased_trash_directory(both):
     await fill_trash(both, 1)
-    assert await take(both.one) == await listed(both.two)
+    assert await remove_until_leased(both.one) == await list_paths(both.two)
 
 
-async def test_an_eviction_ends_the_lease(both):
+async def test_an_eviction_from_the_trash_ends_the_lease(both):
     await fill_trash(both, 1)
-    path = (await take(both.one))[0]
+    path = (await remove_until_leased(both.one))[0]
     await writes(both).call(ops.Sweep(both.one.meta.attachment.volume_id, 9, (), 1 << 62, victims=(await both.one.ino(path),)))
     await until(lambda: not both.one.meta.router.state.in_trash)
     assert await both.one.find(path) is None
 
 
-async def test_the_leader_knows_of_open_files_and_keeps_them(both):
+async def test_an_open_file_survives_its_removal_from_a_leased_trash_directory(both):
     await fill_trash(both, 1)
-    one, path = both.one, (await take(both.one))[0]
-    ino = await one.ino(path)
-    handle = await open_removed(one, ino)
+    leaseholder, path = both.one, (await remove_until_leased(both.one))[0]
+    ino = await leaseholder.ino(path)
+    handle = await open_removed(leaseholder, ino)
     assert both.harness.server.leader_state.tables.open_files.held(ino)
-    assert (await one.meta.read(pb.Request(read_slices={"ino": ino, "chunks": 1}))).extents
-    await one.unlink(path)
-    await one.sync()
-    assert await read(one.fs, ino, handle, 0, 9) == b"data"
-    await close(one.fs, ino, handle)
+    assert (await leaseholder.meta.read(pb.Request(read_slices={"ino": ino, "chunks": 1}))).extents
+    await leaseholder.unlink(path)
+    await leaseholder.sync()
+    assert await read(leaseholder.fs, ino, handle, 0, 9) == b"data"
+    await close(leaseholder.fs, ino, handle)
 
 
-async def test_the_service_decides_a_restore(both):
+async def test_a_restore_from_a_leased_trash_directory_goes_through_the_service(both):
     await fill_trash(both, 1)
     await both.one.mkdir("live")
-    path = (await take(both.one))[0]
+    path = (await remove_until_leased(both.one))[0]
     await both.one.rename(path, "live/back")
     assert (both.at_server("live"), await both.one.read("live/back")) == ([b"back"], b"data")
 
 
-async def test_a_restored_tree_keeps_no_lease_without_a_claim(both):
+async def test_restoring_a_tree_ends_the_trash_leases_inside_it(both):
     await fill_trash(both, 1, whole=True)
-    (top,) = await listed(both.one)
-    await take(both.one, f"{top}/0")
+    (top,) = await list_paths(both.one)
+    await remove_until_leased(both.one, f"{top}/0")
     await both.two.rename(top, "back")
     await until(lambda: not both.one.meta.router.state.in_trash)
 
 
 async def test_a_restore_of_a_tree_waits_for_the_removals_in_it(both):
     await fill_trash(both, 1, whole=True)
-    (top,) = await listed(both.one)
-    first, *others = await take(both.one, f"{top}/0")
+    (top,) = await list_paths(both.one)
+    first, *others = await remove_until_leased(both.one, f"{top}/0")
     place, leases = await both.one.place(first), both.harness.server.leader_state.tables.leases
     source, recalled = await both.two.place(top), leases.recalled
     async with both.away():
@@ -182,11 +182,11 @@ async def test_a_restore_of_a_tree_waits_for_the_removals_in_it(both):
 
 @pytest.mark.parametrize("fails_over", [False, True])
 @pytest.mark.parametrize("restored", ["file", "tree", "file that is removed again"])
-async def test_a_late_removal_spares_what_was_restored(tmp_path, restored, fails_over):
+async def test_a_late_removal_from_the_trash_does_not_delete_a_restored_file(tmp_path, restored, fails_over):
     async with scene(tmp_path, trash_days=1, sets_aside=True) as both:
         await fill_trash(both, 1, whole=restored == "tree")
-        top = (await listed(both.one))[0]
-        paths = await take(both.one, f"{top}/0" if restored == "tree" else PLACE)
+        top = (await list_paths(both.one))[0]
+        paths = await remove_until_leased(both.one, f"{top}/0" if restored == "tree" else USER_TRASH)
         ino, places = await both.one.ino(paths[0]), [await both.one.place(path) for path in paths[:2]]
         await both.one.sync()
         async with both.away():
@@ -210,46 +210,46 @@ async def test_a_late_removal_spares_what_was_restored(tmp_path, restored, fails
             assert both.one.meta.router.journal.losses.replays
             assert await both.one.ino(f"back/0/{places[0][1].decode()}") == ino
         else:
-            assert places[1][1] not in both.at_server(PLACE)
+            assert places[1][1] not in both.at_server(USER_TRASH)
 
 
 @pytest.mark.parametrize("event", ["eviction", "expiry", "failover"])
-async def test_unsent_removals_and_the_writes_after_them_survive(tmp_path, monkeypatch, event):
+async def test_unsent_trash_removals_and_later_writes_survive_a_sweep_or_failover(tmp_path, monkeypatch, event):
     async with scene(tmp_path, trash_days=1, sets_aside=True) as both:
         await fill_trash(both, 1)
-        one, store, volume = both.one, both.harness.server.store, both.one.meta.attachment.volume_id
-        await one.mkdir("live")
-        paths = (await take(one))[:3]
-        inodes, places = [await one.ino(path) for path in paths], [await one.place(path) for path in paths]
-        await one.write("live/new", b"old")
-        await one.sync()
+        leaseholder, store, volume = both.one, both.harness.server.store, both.one.meta.attachment.volume_id
+        await leaseholder.mkdir("live")
+        paths = (await remove_until_leased(leaseholder))[:3]
+        inodes, places = [await leaseholder.ino(path) for path in paths], [await leaseholder.place(path) for path in paths]
+        await leaseholder.write("live/new", b"old")
+        await leaseholder.sync()
         async with both.away():
             for place in places:
-                await one.fs.names.unlink(*place, USER)
-            await one.write("live/new", b"new")
+                await leaseholder.fs.names.unlink(*place, USER)
+            await leaseholder.write("live/new", b"new")
             if event == "failover":
                 both.harness.fail_over()
             else:
                 monkeypatch.setattr("keelfs.core.tree.trash._DAY_S", -86400 if event == "expiry" else 86400)
                 for _ in range(2):
                     await writes(both).call(ops.Sweep(volume, 99, (), 1 << 62, victims=(inodes[1],) * (event == "eviction")))
-        await one.sync()
+        await leaseholder.sync()
         assert await both.two.read("live/new") == b"new"
         await until(lambda: not footprint.find_all(store, inodes))
 
 
-async def test_the_leaseholder_sees_what_it_removes_without_a_lease(both):
+async def test_a_leased_trash_directory_shows_files_removed_without_a_lease(both):
     await fill_trash(both, 1)
     await both.two.write("newcomer")
-    before = await take(both.one)
+    before = await remove_until_leased(both.one)
     await both.one.unlink("newcomer")
     assert not await both.one.holds("")
-    assert len(await listed(both.one)) == len(before) + 1
+    assert len(await list_paths(both.one)) == len(before) + 1
 
 
 async def test_the_lease_does_not_let_another_user_remove_entries(both):
     await fill_trash(both, 1)
-    parent, name = await both.one.place((await take(both.one))[0])
+    parent, name = await both.one.place((await remove_until_leased(both.one))[0])
     stranger = pb.Cred(uid=USER.uid + 1)
     with pytest.raises(FsError, match="EACCES"):
         await both.one.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=stranger)))

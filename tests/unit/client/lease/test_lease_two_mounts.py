@@ -1,4 +1,4 @@
-"""Leases on existing directories pass between two mounts, which always see the same (invariants L1 and L3)."""
+"""Leases on existing directories pass between two mounts, which always see the same state (invariants L1 and L3)."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ def greedy(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
     """Both mounts have cached the file `d/old`."""
-    async with scene(tmp_path) as made:
-        await made.two.mkdir("d")
-        await made.two.write("d/old", b"old")
-        assert await made.one.read("d/old") == await made.two.read("d/old")
-        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
-        yield made
+    async with scene(tmp_path) as mounts:
+        await mounts.two.mkdir("d")
+        await mounts.two.write("d/old", b"old")
+        assert await mounts.one.read("d/old") == await mounts.two.read("d/old")
+        await until(lambda: not len(mounts.harness.server.leader_state.tables.open_files))
+        yield mounts
 
 
 @pytest.mark.full
-async def test_a_mount_that_is_alone_in_a_directory_gets_it_and_others_forget_it(both: Scene) -> None:
+async def test_a_sole_writer_gets_the_lease_and_other_mounts_drop_their_caches(both: Scene) -> None:
     assert await both.two.find("d/new") is None
     old = await both.two.ino("d/old")
     for n in range(demand.CHANGES_MIN):
@@ -77,7 +77,7 @@ async def test_a_recall_takes_only_the_directory_that_is_needed(both: Scene) -> 
 
 @pytest.mark.full
 @pytest.mark.parametrize("creator", ["one", "two"])
-async def test_a_snapshot_has_what_a_holder_has_answered_and_leaves_it_its_lease(both: Scene, creator: str) -> None:
+async def test_a_snapshot_includes_write_back_changes_without_ending_the_lease(both: Scene, creator: str) -> None:
     top, old = await both.two.ino("d"), {name: os.urandom(9000) for name in "abc"}  # one pack
     await both.one.mkdir("d/held")
     for name, data in old.items():
@@ -101,7 +101,7 @@ async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both:
 
 
 @pytest.mark.full
-async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene) -> None:
+async def test_a_lease_excludes_a_file_that_another_mount_has_open(both: Scene) -> None:
     ino = await both.two.ino("d/old")
     opened = await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
     await both.one.take("d")
@@ -116,18 +116,18 @@ async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene)
 async def test_a_cached_file_is_opened_without_a_request_only_under_a_lease(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/new", b"new")
-    with mock.patch.object(both.one.meta, "read", wraps=both.one.meta.read) as asked:
+    with mock.patch.object(both.one.meta, "read", wraps=both.one.meta.read) as read_spy:
         assert await both.one.read("d/new") == b"new"
-        assert not any(call.args[0].HasField("open") for call in asked.call_args_list)
+        assert not any(call.args[0].HasField("open") for call in read_spy.call_args_list)
         assert await both.two.read("d/new") == b"new"
         assert await both.one.read("d/new") == b"new"
-        assert any(call.args[0].HasField("open") for call in asked.call_args_list)
+        assert any(call.args[0].HasField("open") for call in read_spy.call_args_list)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("cached", [False, True])
 @pytest.mark.parametrize("remover", ["one", "two"])
-async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scene, remover: str, cached: bool) -> None:
+async def test_a_file_opened_under_a_lease_stays_readable_after_unlink(both: Scene, remover: str, cached: bool) -> None:
     await both.one.take("d")
     if cached:
         await both.one.read("d/old")
@@ -145,50 +145,57 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
 async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
     both: Scene, leaves_by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The service listed a new file without its commit, and the file left the lease before the answer came. The service's
-    version of the create is above the local one of the commit, so the mount kept the size 0."""
-    one, data = both.one, bytes(9000)
-    directory, asking = await one.ino("d"), asyncio.Event()
+    """Regression: the mount cached a size of 0 for a file that it had written.
+
+    The service listed the new file before its commit, and the file left the lease before the reply arrived. The service's
+    version for the create was higher than the local version for the commit, so the stale attributes won.
+    """
+    leaseholder, data = both.one, bytes(9000)
+    directory, may_send = await leaseholder.ino("d"), asyncio.Event()
 
     async def after_a_slow_gate(_: int, send: Callable[[], Awaitable[pb.Response]]) -> pb.Response:
-        await asking.wait()
+        await may_send.wait()
         return await send()
 
-    with mock.patch.object(one.meta.router.journal, "after", side_effect=after_a_slow_gate) as gate:
-        listing = asyncio.ensure_future(one.fs.listings.page(one.fs.cache.dirs.at(directory)))
+    with mock.patch.object(leaseholder.meta.router.journal, "after", side_effect=after_a_slow_gate) as gate:
+        listing = asyncio.ensure_future(leaseholder.fs.listings.page(leaseholder.fs.cache.dirs.at(directory)))
         await until(lambda: gate.called)
-    await one.take("d")
-    await one.write("d/first", data)  # fetches slice numbers, so that the next commit does not wait for the service
-    await one.sync()
+    await leaseholder.take("d")
+    await leaseholder.write("d/first", data)  # fetches slice numbers, so that the next commit does not wait for the service
+    await leaseholder.sync()
     for name in ("UPLOAD_S", "RECALLED_S"):
         monkeypatch.setattr(packer, name, 3600)
     both.store.open.clear()  # keeps the commit in the journal
-    with mock.patch.object(one.meta.session, "next_frame", return_value=None):  # an answer would raise the local version
-        await one.write("d/f")
-        one.meta.router.journal.batcher.seal()  # in one batch, the create would wait for the commit
-        await one.write("d/f", data, flags=0)
-        committed = await one.find("d/f")
+    with mock.patch.object(
+        leaseholder.meta.session, "next_frame", return_value=None
+    ):  # an answer would raise the local version
+        await leaseholder.write("d/f")
+        leaseholder.meta.router.journal.batcher.seal()  # in one batch, the create would wait for the commit
+        await leaseholder.write("d/f", data, flags=0)
+        committed = await leaseholder.find("d/f")
         ino = committed.ino
         if leaves_by == "recall":
-            one.meta.router.held.recall(directory)
+            leaseholder.meta.router.held.recall(directory)
         else:
-            opened = await answer(one.fs.io.open(ino, os.O_RDONLY, USER))
-            await one.unlink("d/f")
-    one.meta.sender.flush()
+            opened = await answer(leaseholder.fs.io.open(ino, os.O_RDONLY, USER))
+            await leaseholder.unlink("d/f")
+    leaseholder.meta.sender.flush()
     await until(lambda: b"f" in both.at_server("d"))
-    asking.set()
+    may_send.set()
     await listing
-    listed = reads.resolve(both.harness.server.store, directory, b"f")
-    assert (listed.size, listed.version << VERSION_SHIFT > committed.version) == (0, True), "the test has missed its case"
+    server_inode = reads.resolve(both.harness.server.store, directory, b"f")
+    assert (server_inode.size, server_inode.version << VERSION_SHIFT > committed.version) == (0, True), (
+        "the test has missed its case"
+    )
     both.store.open.set()
-    assert (await answer(one.fs.attributes.getattr(ino, None))).fields.size == len(data)
+    assert (await answer(leaseholder.fs.attributes.getattr(ino, None))).fields.size == len(data)
     if leaves_by == "unlink":
-        assert await read(one.fs, ino, opened.fh) == data
-        await close(one.fs, ino, opened.fh)
+        assert await read(leaseholder.fs, ino, opened.fh) == data
+        await close(leaseholder.fs, ino, opened.fh)
 
 
 @pytest.mark.full
-async def test_default_acls_come_with_the_lease(both: Scene) -> None:
+async def test_default_acls_are_inherited_under_a_lease(both: Scene) -> None:
     value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
     await both.two.meta.change(
         pb.Request(setxattr={"ino": await both.two.ino("d"), "name": acl_text.DEFAULT.encode(), "value": value})
@@ -196,15 +203,15 @@ async def test_default_acls_come_with_the_lease(both: Scene) -> None:
     await both.one.take("d")
     await both.one.mkdir("d/sub")
     await both.one.write("d/sub/f")
-    asked = {"ino": await both.one.ino("d/sub/f"), "name": acl_text.ACCESS.encode()}
+    request_fields = {"ino": await both.one.ino("d/sub/f"), "name": acl_text.ACCESS.encode()}
     assert await both.one.holds("d/sub/f")
     await both.one.sync()
     for mount in (both.one, both.two):
-        found = await mount.meta.read(pb.Request(getxattr=asked))
-        assert found.data == acl_text.to_bytes("u::rw-,u:1001:rwx,g::r-x,m::r--,o::---")
+        reply = await mount.meta.read(pb.Request(getxattr=request_fields))
+        assert reply.data == acl_text.to_bytes("u::rw-,u:1001:rwx,g::r-x,m::r--,o::---")
 
 
-async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both: Scene) -> None:
+async def test_a_rename_cycle_through_an_unleased_directory_is_refused(both: Scene) -> None:
     for path in ("top", "top/a", "top/a/gap", "top/a/gap/below"):
         await both.one.mkdir(path)
     await both.one.sync()
@@ -214,7 +221,7 @@ async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both
 
 
 @pytest.mark.full
-async def test_the_lease_comes_back_after_a_lost_connection(both: Scene) -> None:
+async def test_a_lease_can_be_reacquired_after_a_lost_connection(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/f", bytes(9000))
     both.harness.server.leader_state.tables.streams.end_all(MOVED)
@@ -232,8 +239,8 @@ async def test_the_oldest_directories_are_returned_to_save_memory(both: Scene, m
 
 @pytest.mark.full
 @pytest.mark.parametrize("meanwhile", ["reconnect", "signal"])
-async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(both: Scene, meanwhile: str) -> None:
-    """LockWait and CancelLock overtook the request, found it in no queue, and the file had two lock holders."""
+async def test_a_lock_request_waiting_for_a_recall_is_not_treated_as_granted(both: Scene, meanwhile: str) -> None:
+    """Regression: LockWait and CancelLock overtook the request and did not find it queued, so two mounts held the lock."""
     await both.one.take("d")
     await both.one.sync()
     ino, lock = await both.one.ino("d/old"), LockRange(7, 1, 1, 0, 2**63 - 1, 0)
@@ -258,7 +265,7 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
 @pytest.mark.full
 @pytest.mark.parametrize("leased", [False, True])
 async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Scene, leased: bool) -> None:
-    """A request may set the ctime by the mount's clock. After a failover, that looked like another mount's change."""
+    """Regression: after a failover, a ctime that a request had set by the mount's clock looked like another mount's change."""
     if leased:
         await both.one.take("d")
     ino = await both.one.ino("d/old")
@@ -279,7 +286,7 @@ async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Sce
 
 
 async def fill(mount: Mount, directory: str, data: bytes) -> int:
-    """How many files fit."""
+    """Write files until the quota is exhausted, and return how many were written."""
     for n in range(10_000):
         try:
             await mount.write(f"{directory}/{n}", data)
@@ -305,8 +312,11 @@ async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.Mon
 
 
 @pytest.mark.full
-async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_answered(both: Scene) -> None:
-    """Files leave the quota after a snapshot. Their removal charges it, and no headroom has foreseen that."""
+async def test_snapshot_usage_over_quota_ends_a_lease_without_refusing_its_journal(both: Scene) -> None:
+    """Files are moved out of the quota after a snapshot, then truncated.
+
+    The data that the snapshot keeps is then charged to the quota, which the lease's headroom did not account for.
+    """
     await both.two.mkdir("q")
     await both.limit("q", bytes=512 * MIB)
     for name in "abc":
@@ -329,7 +339,7 @@ async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_a
         await both.one.write("q/held/g", b"refused")
 
 
-async def test_a_large_change_does_not_take_the_quota_of_a_holder(both: Scene) -> None:
+async def test_a_large_change_cannot_use_quota_reserved_by_a_leaseholder(both: Scene) -> None:
     await both.one.mkdir("q")
     await both.limit("q", bytes=512 * MIB)
     await both.two.write("q/large")
@@ -351,7 +361,7 @@ async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene,
     assert await fill(both.one, "q/top/below", b"") == 8
 
 
-# --- at random --------------------------------------------------------------------------------------------------------------
+# --- randomized --------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.full
@@ -372,10 +382,10 @@ async def test_random_changes_are_seen_at_once_while_leases_come_and_go(
             assert both.harness.server.leader_state.leases.recalled > 10
 
 
-async def test_a_holder_makes_no_change_that_the_service_could_refuse_for_its_depth(
+async def test_a_leaseholder_leaves_changes_near_the_depth_limit_to_the_service(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a limit of 12 levels, leases down to level 3, and 4 levels below a lease."""
+    """Here the depth limit is 12, leases are granted down to level 3, and a lease extends 4 levels further down."""
     monkeypatch.setattr(inode_creation, "DEPTH_MAX", 12)
     monkeypatch.setattr(footprint, "LEASED_DEPTH_MAX", 3)
     monkeypatch.setattr(local_state, "LEASED_LEVELS", 4)

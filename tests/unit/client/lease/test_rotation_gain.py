@@ -1,4 +1,7 @@
-"""Whether rotations pay, in simulated time. The mounts' rules and the leader's queues are real; a change is only a delay."""
+"""Whether lease rotation speeds up a job, in simulated time.
+
+The mounts' rules and the leader's queues are real. A change is modeled as a delay.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ class SkippedTime(selectors.SelectSelector):
 
 
 class Job:
-    """One program on each mount. `delay_s`: how much longer the servers take for a change that is sent at a given time."""
+    """A simulated job with one program on each mount.
+
+    `delay_s` returns the extra time that the servers take for a change sent at a given time.
+    """
 
     def __init__(self, mounts: int, compute_s: float, seconds: int, delay_s: Callable[[float], float] = lambda _: 0.0) -> None:
         self._time, self._queues, self._chance = SkippedTime(), rotations.Rotations(), random.Random(1)
@@ -52,7 +58,7 @@ class Job:
 
     @property
     def speedup(self) -> float:
-        """In the job's second half, over changes that the servers decide."""
+        """The throughput in the job's second half, relative to sending every change to the servers."""
         changes = sum(self._seconds / 2 <= at_s < self._seconds for at_s in self._changed_s)
         return changes * (self._compute_s + REMOTE_S) / (self._mounts * self._seconds / 2)
 
@@ -65,20 +71,20 @@ class Job:
         sender = SimpleNamespace(send=lambda request, change: self._answer(session, request.rotate_lease.action))
         state = SimpleNamespace(last_id=0, unanswered=0)
         link: Any = SimpleNamespace(events=SessionEvents(), session=state, sender=sender)
-        own = Rotation(link)
+        mount_rotation = Rotation(link)
         while self._time.now_s < self._seconds:
             await let_pass_async(self._compute_s * self._chance.uniform(0.5, 1.5), "the program computes")
             self._queues.pause_overdue(sent_s := self._time.now_s)
-            if own.has_quantum:
+            if mount_rotation.has_quantum:
                 await let_pass_async(LOCAL_S, "a local change")
-                own.changes += 1
+                mount_rotation.changes += 1
             else:
                 state.unanswered = 1
                 await self._turn(session)
                 await let_pass_async(REMOTE_S + self._delay_s(self._time.now_s), "the servers decide")
                 state.unanswered = 0
-                own.changed_elsewhere(DIRECTORY, overlaps=True)
-                own.count_remote_change(DIRECTORY, sent_s)
+                mount_rotation.changed_elsewhere(DIRECTORY, overlaps=True)
+                mount_rotation.count_remote_change(DIRECTORY, sent_s)
             self._changed_s.append(self._time.now_s)
 
     async def _turn(self, session: int) -> None:
@@ -98,7 +104,7 @@ class Job:
         return pb.Response(rotation_size=self._queues.size(session))
 
 
-def test_mounts_that_gain_go_on_and_leave_without_a_pause() -> None:
+def test_a_rotation_that_speeds_mounts_up_lasts_until_they_finish() -> None:
     job = Job(3, compute_s=0, seconds=5)
     assert job.speedup > 2
     assert (job.steps[pb.RotateLease.LEAVE], job.steps[pb.RotateLease.GIVE_UP]) == (3, 0)
@@ -112,11 +118,11 @@ def test_mounts_give_up_a_rotation_that_slows_them(mounts: int) -> None:
     assert job.speedup > 0.95
 
 
-def test_one_stall_of_the_servers_does_not_make_a_rotation_seem_to_pay() -> None:
+def test_one_server_stall_does_not_make_a_rotation_look_beneficial() -> None:
     assert Job(4, 0.02, seconds=30, delay_s=lambda now_s: 3 * (0.1 < now_s < 3)).speedup > 0.9
 
 
 @pytest.mark.full
-def test_mounts_measure_again_after_the_servers_were_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rotation_is_reevaluated_after_slow_servers_recover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rotations, "AGE_MAX_S", 5)
     assert Job(4, 0.02, seconds=40, delay_s=lambda now_s: 0.15 * (now_s < 5)).speedup > 0.85

@@ -1,4 +1,4 @@
-"""The lease on a mount's caches: the real client and the real server, with clocks that the tests move."""
+"""The lease on a mount's caches: the real client and the real server, with a fake clock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.kit.waiting import until
 
 
 class Time:
-    """Stands still, or advances by `step_s` whenever it is read."""
+    """A fake clock that advances by `step_s` (by default 0) each time it is read."""
 
     now_s = step_s = 0.0
 
@@ -41,19 +41,19 @@ def time(monkeypatch: pytest.MonkeyPatch) -> Time:
 
 @contextlib.asynccontextmanager
 async def attached(directory: Path) -> AsyncIterator[tuple[MetaClient, list[str]]]:
-    """A client that has got an answer, and its resets."""
+    """Yield a client that has completed one request, and a list that records its resets."""
     async with serving(directory) as harness:
         client = await MetaClient.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test")
         resets: list[str] = []
         client.events.reset.subscribe(resets.append)
         try:
-            await look(client)
+            await getattr_root(client)
             yield client, resets
         finally:
             await client.close()
 
 
-def look(client: MetaClient) -> Any:
+def getattr_root(client: MetaClient) -> Any:
     return asyncio.wait_for(client.read(pb.Request(getattr=pb.GetAttr(ino=client.root))), 60)
 
 
@@ -71,14 +71,14 @@ def test_a_renewal_counts_from_when_it_was_sent() -> None:
     assert lease.lapses_s == 101 + TRUSTED_S
 
 
-async def test_a_client_that_was_stopped_resets_its_caches_before_anything_else(tmp_path: Path, time: Time) -> None:
+async def test_a_client_suspended_past_its_lease_resets_its_caches(tmp_path: Path, time: Time) -> None:
     async with attached(tmp_path) as (client, resets):
         client.check_lease()
         assert not resets
         time.now_s += TRUSTED_S
         client.check_lease()
         assert (resets, client.connected) == ([LOST], False)
-        await look(client)
+        await getattr_root(client)
         assert client.connector.reconnects == 1
 
 
@@ -99,4 +99,4 @@ async def test_requests_are_answered_although_every_step_takes_longer_than_a_lea
             resets.clear()
             client.check_lease()
             assert resets or not client.connected
-            await look(client)
+            await getattr_root(client)

@@ -1,4 +1,4 @@
-"""The metadata client over a real connection, against a service that the test leads: loss, order, expiry, refusal, goodbye."""
+"""The metadata client over a real connection to a scripted service: disconnects, ordering, expiry, refusals and detaching."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_connect_tries_every_address(service: FakeMeta) -> None:
     await client.close()
 
 
-async def test_nothing_listens() -> None:
+async def test_connect_fails_with_advice_if_no_server_listens() -> None:
     with pytest.raises(ClientError, match=r"127\.0\.0\.1:1: .*Is the server running") as refused:
         await MetaClient.connect(VolumeUrl.parse("keel://127.0.0.1:1/v"), "test", timeouts=QUICK)
     assert refused.value.exit_code == 11
@@ -107,7 +107,7 @@ async def test_nothing_listens() -> None:
         (pb.End.UNAVAILABLE, "starting", 11, "Is the server running .`keelfs status keel://"),
     ],
 )
-async def test_a_refused_attach_says_what_and_what_next(
+async def test_a_refused_attach_reports_the_cause_and_the_next_step(
     service: FakeMeta, code: pb.End.Code.ValueType, reason: str, exit_code: int, text: str
 ) -> None:
     service.refuse_attach = lambda attach: (code, reason)
@@ -117,7 +117,7 @@ async def test_a_refused_attach_says_what_and_what_next(
     assert "/data/sub%20dir" in str(refused.value)
 
 
-async def test_a_server_that_accepts_and_says_nothing_is_given_up() -> None:
+async def test_connect_times_out_if_the_server_accepts_but_never_replies() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         url = VolumeUrl.parse(f"keel://127.0.0.1:{server.getsockname()[1]}/v")
         with pytest.raises(ClientError, match=r"no answer within 0\.2 s"):
@@ -133,7 +133,7 @@ async def test_requests_of_one_loop_iteration_share_a_frame(service: FakeMeta, c
     assert [len(frame.requests) for frame in service.live.frames] == [51]
 
 
-async def test_answers_out_of_order_find_their_callers(service: FakeMeta, client: MetaClient) -> None:
+async def test_out_of_order_replies_are_matched_to_their_requests(service: FakeMeta, client: MetaClient) -> None:
     service.answer = silent
     futures = [client.read(getattr_of(n)) for n in range(20)]
     await until(lambda: len(service.live.requests) == 20)
@@ -144,7 +144,7 @@ async def test_answers_out_of_order_find_their_callers(service: FakeMeta, client
     assert [response.attr for response in await asyncio.gather(*futures)] == [attr(n) for n in range(20)]
 
 
-async def test_the_limit_of_requests_in_flight_lets_later_ones_wait(service: FakeMeta) -> None:
+async def test_requests_beyond_the_in_flight_limit_are_queued(service: FakeMeta) -> None:
     client = await connected(service, limits=FrameLimits(in_flight_requests=4))
     service.answer = silent
     futures = [client.read(getattr_of(n)) for n in range(9)]
@@ -168,7 +168,7 @@ async def test_requests_beyond_the_limit_are_sent_even_if_the_answers_take_long(
     await client.close()
 
 
-async def test_a_deadline_fails_the_caller_only(service: FakeMeta, clock: ManualClock) -> None:
+async def test_a_read_timeout_fails_only_that_request(service: FakeMeta, clock: ManualClock) -> None:
     client = await connected(service, clock, timeouts=Timeouts(read_s=4.0))
     service.answer = silent
     read, change = client.read(getattr_of()), client.change(mkdir())
@@ -183,7 +183,7 @@ async def test_a_deadline_fails_the_caller_only(service: FakeMeta, clock: Manual
     await client.close()
 
 
-async def test_heartbeats_only_when_idle_and_with_the_watermark(service: FakeMeta, clock: ManualClock) -> None:
+async def test_heartbeats_are_sent_only_when_idle_and_carry_the_acked_seq(service: FakeMeta, clock: ManualClock) -> None:
     service.ttl_ms = 8000
     client = await connected(service, clock)
     await client.change(mkdir())
@@ -207,10 +207,8 @@ async def test_a_lone_release_is_sent_after_a_short_wait(service: FakeMeta, clie
     assert service.live.released == [7]
 
 
-async def test_releases_get_through_under_openings_without_end(
-    service: FakeMeta, client: MetaClient, clock: ManualClock
-) -> None:
-    """There is always an opening on its way, so a release would wait for ever if openings were not held back for it."""
+async def test_continuous_opens_do_not_starve_releases(service: FakeMeta, client: MetaClient, clock: ManualClock) -> None:
+    """An open is always in flight, so a release would wait forever unless new opens were held back for it."""
     service.answer = silent
 
     def open_another() -> None:
@@ -227,7 +225,7 @@ async def test_releases_get_through_under_openings_without_end(
     client.release(7)
     for at in range(14):
         open_another()
-        if at < 12:  # the next one is on its way before the oldest is answered
+        if at < 12:  # the next open is in flight before the oldest is answered
             await until(lambda at=at: len(service.live.requests) == at + 3)
         elif at == 12:
             assert service.live.released == []
@@ -240,9 +238,9 @@ async def test_releases_get_through_under_openings_without_end(
 
 
 async def test_notifications_are_delivered_before_the_answers_of_their_frame(service: FakeMeta, client: MetaClient) -> None:
-    seen: list[str] = []
-    client.events.notification.subscribe(lambda n: seen.append(f"{n.WhichOneof('what')} {future.done()}"))
-    client.events.deletes_waiting.subscribe(lambda: seen.append(f"deletes_waiting {future.done()}"))
+    events: list[str] = []
+    client.events.notification.subscribe(lambda n: events.append(f"{n.WhichOneof('what')} {future.done()}"))
+    client.events.deletes_waiting.subscribe(lambda: events.append(f"deletes_waiting {future.done()}"))
     service.answer = silent
     future = client.read(getattr_of())
     await until(lambda: service.live.requests)
@@ -255,13 +253,13 @@ async def test_notifications_are_delivered_before_the_answers_of_their_frame(ser
         ],
     )
     await future
-    assert seen == ["inval_inode False", "inval_entry False", "deletes_waiting False"]
+    assert events == ["inval_inode False", "inval_entry False", "deletes_waiting False"]
 
 
-# --- loss ---
+# --- lost connections ---
 
 
-async def test_after_a_loss_unanswered_changes_are_sent_again_in_order_with_their_seq(
+async def test_unanswered_changes_are_resent_in_order_with_their_seq_after_a_reconnect(
     service: FakeMeta, client: MetaClient
 ) -> None:
     resets: list[str] = []
@@ -293,19 +291,19 @@ async def test_after_a_loss_unanswered_changes_are_sent_again_in_order_with_thei
 
 
 async def test_reset_comes_before_the_first_answer_of_the_new_stream(service: FakeMeta, client: MetaClient) -> None:
-    seen: list[str] = []
-    client.events.reset.subscribe(seen.append)
+    events: list[str] = []
+    client.events.reset.subscribe(events.append)
     service.answer = silent
     future = client.read(getattr_of())
-    future.add_done_callback(lambda _: seen.append("answer"))
+    future.add_done_callback(lambda _: events.append("answer"))
     await until(lambda: service.live.requests)
     service.answer = service.apply
     service.live.end()
     await future
-    assert seen == ["lost", "reconnected", "answer"]
+    assert events == ["lost", "reconnected", "answer"]
 
 
-async def test_the_client_waits_out_a_restart_with_growing_waits(
+async def test_the_client_reconnects_with_backoff_during_a_server_restart(
     service: FakeMeta, client: MetaClient, clock: ManualClock
 ) -> None:
     await client.change(mkdir(b"a"))
@@ -320,7 +318,7 @@ async def test_the_client_waits_out_a_restart_with_growing_waits(
     assert clock.slept == [backoff.next() for _ in clock.slept]
 
 
-async def test_many_losses_under_load_apply_every_change_once(service: FakeMeta) -> None:
+async def test_every_change_is_applied_once_despite_frequent_disconnects(service: FakeMeta) -> None:
     client = await connected(service, ManualClock())
     rng = random.Random(5)
 
@@ -347,11 +345,11 @@ async def test_many_losses_under_load_apply_every_change_once(service: FakeMeta)
     await client.close()
 
 
-async def test_a_peer_that_falls_silent_is_found_out(service: FakeMeta, clock: ManualClock) -> None:
+async def test_pings_detect_an_unresponsive_server(service: FakeMeta, clock: ManualClock) -> None:
     service.ttl_ms = 3_600_000  # heartbeats are no help here
     client = await connected(service, clock)
     await until(lambda: client.connected)
-    for pings in (1, 2, 3):  # an idle line is kept up by pings
+    for pings in (1, 2, 3):  # pings keep an idle connection alive
         clock.advance(5.5)
         await until(lambda pings=pings: service.live.pings == pings, f"ping {pings}")
         await until(lambda pings=pings: client.receiver._stream.received == 1 + pings, f"the answer to ping {pings}")
@@ -380,9 +378,9 @@ def test_backoff_is_immediate_first_then_grows_to_its_cap() -> None:
 # --- the end of a session ---
 
 
-@pytest.mark.parametrize("how", ["notification", "status", "attach"])
-async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_one(
-    service: FakeMeta, client: MetaClient, how: str
+@pytest.mark.parametrize("reported_by", ["notification", "status", "attach"])
+async def test_a_session_that_cannot_be_woken_fails_pending_requests_and_is_replaced(
+    service: FakeMeta, client: MetaClient, reported_by: str
 ) -> None:
     resets: list[str] = []
     client.events.reset.subscribe(resets.append)
@@ -392,10 +390,10 @@ async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_
     await until(lambda: service.live.requests)
     service.answer = service.apply
     service.refuse_attach = lambda attach: (pb.End.NOT_FOUND, "no-session") if attach.session else None
-    if how == "notification":
+    if reported_by == "notification":
         note = pb.Notification(session_expired=pb.SessionExpired(reason="silent"))
         service.live.send(notifications=[note])
-    elif how == "status":
+    elif reported_by == "status":
         service.live.end(pb.End.ABORTED, "session-expired")
     else:
         service.live.end()
@@ -409,7 +407,7 @@ async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_
     assert [r for r in resets if r != "lost"] == ["dormant", "expired", "reconnected"]
 
 
-async def test_another_volume_of_that_name_is_not_the_one_that_was_mounted(service: FakeMeta, client: MetaClient) -> None:
+async def test_a_reconnect_rejects_a_different_volume_with_the_same_name(service: FakeMeta, client: MetaClient) -> None:
     service.answer = silent
     future = client.change(mkdir())
     await until(lambda: service.live.requests)
@@ -422,10 +420,10 @@ async def test_another_volume_of_that_name_is_not_the_one_that_was_mounted(servi
         await client.read(getattr_of())
 
 
-async def test_a_new_clusters_volume_with_the_same_numbers_is_another_volume(
+async def test_a_reconnect_rejects_a_volume_with_the_same_id_but_another_uuid(
     service: FakeMeta, client: MetaClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The mount's caches would give the old volume's bytes for the new one's slices."""
+    """Otherwise the mount's caches would return the old volume's data for the new volume's slice numbers."""
     service.answer = silent
     future = client.change(mkdir())
     await until(lambda: service.live.requests)
@@ -435,7 +433,7 @@ async def test_a_new_clusters_volume_with_the_same_numbers_is_another_volume(
         await future
 
 
-async def test_a_session_taken_over_by_another_process_is_let_go(service: FakeMeta, client: MetaClient) -> None:
+async def test_a_client_does_not_reconnect_after_its_session_is_taken_over(service: FakeMeta, client: MetaClient) -> None:
     service.live.end(pb.End.ABORTED, "taken-over")
     await until(lambda: not client.connected)
     with pytest.raises(FsError, match=r"EIO.*taken over this session"):
@@ -443,7 +441,7 @@ async def test_a_session_taken_over_by_another_process_is_let_go(service: FakeMe
     assert len(service.streams) == 1
 
 
-async def test_close_waits_for_answers_then_says_goodbye(service: FakeMeta, clock: ManualClock) -> None:
+async def test_close_waits_for_replies_and_then_detaches(service: FakeMeta, clock: ManualClock) -> None:
     client = await connected(service, clock)
     service.answer = silent
     future = client.change(mkdir())
@@ -461,27 +459,27 @@ async def test_close_waits_for_answers_then_says_goodbye(service: FakeMeta, cloc
     assert [frame.detach for frame in service.live.frames].count(True) == 1
 
 
-async def test_a_notice_that_crosses_the_goodbye_is_not_acknowledged(
+async def test_a_notice_that_arrives_after_detach_is_not_acknowledged(
     service: FakeMeta, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server refused the frame after `detach`, and the session stayed until it expired."""
-    client, seen = await connected(service, clock), []
-    client.events.in_effect.subscribe(seen.append)
+    """Regression: the server refused the frame after `detach`, and the session stayed until it expired."""
+    client, notices = await connected(service, clock), []
+    client.events.in_effect.subscribe(notices.append)
     end = service.live.end
     monkeypatch.setattr(service.live, "end", lambda code: service.live.write(pb.ServerFrame(notice=1)))
     closing = asyncio.create_task(client.close())
-    await until(lambda: seen)
+    await until(lambda: notices)
     end(pb.End.OK)
     await closing
     assert service.live.frames[-1].detach
 
 
-async def test_a_client_that_closes_at_once_says_goodbye(service: FakeMeta, clock: ManualClock) -> None:
+async def test_a_client_that_closes_right_after_connecting_detaches(service: FakeMeta, clock: ManualClock) -> None:
     await (await connected(service, clock)).close()
     assert [frame.detach for frame in service.live.frames].count(True) == 1
 
 
-async def test_close_is_bounded_when_the_server_is_away(service: FakeMeta) -> None:
+async def test_close_times_out_when_the_server_is_down(service: FakeMeta) -> None:
     client = await connected(service, ManualClock(), timeouts=Timeouts(close_s=0.05))
     await service.stop()
     future = client.change(mkdir())
@@ -493,34 +491,34 @@ async def test_close_is_bounded_when_the_server_is_away(service: FakeMeta) -> No
 # --- numbers and slices ---
 
 
-async def test_numbers_are_allocated_ahead_and_given_out_once(service: FakeMeta, client: MetaClient) -> None:
-    leases: list[pb.Request] = []
+async def test_ids_are_allocated_ahead_and_handed_out_once(service: FakeMeta, client: MetaClient) -> None:
+    allocations: list[pb.Request] = []
 
-    def lease(stream: Stream, request: pb.Request) -> pb.Response:
-        leases.append(request)
-        return pb.Response(id=request.id, first_id=1000 * len(leases), id_count=request.allocate_ids.count)
+    def allocate(stream: Stream, request: pb.Request) -> pb.Response:
+        allocations.append(request)
+        return pb.Response(id=request.id, first_id=1000 * len(allocations), id_count=request.allocate_ids.count)
 
-    service.answer = lease
+    service.answer = allocate
     ranges = IdRanges(client, 2, count=10, low_water=4)
     taken = await asyncio.gather(*(ranges.next() for _ in range(12)))
     assert sorted(taken) == [*range(1000, 1010), 2000, 2001]
     assert [ranges.take() for _ in range(4)] == [2002, 2003, 2004, 2005]
-    asked = len(leases)
+    count_before = len(allocations)
     assert ranges.take() == 2006
-    await until(lambda: len(leases) == asked + 1)
-    assert (leases[0].allocate_ids.kind, leases[0].allocate_ids.count, leases[0].seq) == (2, 10, 1)
+    await until(lambda: len(allocations) == count_before + 1)
+    assert (allocations[0].allocate_ids.kind, allocations[0].allocate_ids.count, allocations[0].seq) == (2, 10, 1)
     ranges.clear()
     assert ranges.take() is None
 
 
-async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMeta, client: MetaClient) -> None:
-    leases: list[pb.AllocateIds] = []
+async def test_a_slice_range_is_returned_when_all_its_ids_are_settled(service: FakeMeta, client: MetaClient) -> None:
+    allocations: list[pb.AllocateIds] = []
 
-    def lease(stream: Stream, request: pb.Request) -> pb.Response:
-        leases.append(request.allocate_ids)
-        return pb.Response(id=request.id, first_id=1000 * len(leases), id_count=10)
+    def allocate(stream: Stream, request: pb.Request) -> pb.Response:
+        allocations.append(request.allocate_ids)
+        return pb.Response(id=request.id, first_id=1000 * len(allocations), id_count=10)
 
-    service.answer = lease
+    service.answer = allocate
     ranges = IdRanges(client, 2, count=10, low_water=0)
     first = [await ranges.next() for _ in range(10)]
     second = [await ranges.next() for _ in range(10)]
@@ -529,41 +527,41 @@ async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMe
     third = [await ranges.next() for _ in range(10)]
     ranges.settled(first[0])
     await ranges.next()
-    assert [list(one.returned) for one in leases] == [[], [], [2000], [1000]]
+    assert [list(allocation.returned) for allocation in allocations] == [[], [], [2000], [1000]]
     ranges.clear()
-    ranges.settled(third[0])  # of a session that is over
+    ranges.settled(third[0])  # belongs to the previous session
     await ranges.next()
-    assert not leases[-1].returned
+    assert not allocations[-1].returned
 
 
 @pytest.mark.parametrize(("number", "certain"), [(errno.EDQUOT, True), (errno.ESTALE, False)])
-async def test_which_answers_say_that_nothing_changed(
+async def test_edquot_is_a_definite_refusal_but_estale_is_not(
     service: FakeMeta, client: MetaClient, number: int, certain: bool
 ) -> None:
-    """ESTALE is what a change gets that is sent again after its session's end; it may have been executed before."""
+    """A change that is resent after its session has ended gets ESTALE, although it may have been applied before."""
     service.answer = lambda stream, request: pb.Response(id=request.id, errno=number)
     with pytest.raises(FsError) as caught:
         await client.change(pb.Request(unlink=pb.Unlink(parent=1, name=b"f")))
     assert isinstance(caught.value, Refusal) is certain
 
 
-async def test_a_refused_lease_is_the_error_of_those_who_wait(service: FakeMeta, client: MetaClient) -> None:
+async def test_a_refused_id_allocation_fails_all_waiters(service: FakeMeta, client: MetaClient) -> None:
     service.answer = lambda stream, request: pb.Response(id=request.id, errno=errno.ENOSPC)
     waiting = [asyncio.ensure_future(client.slice_ids.next()) for _ in range(2)]
-    for one in waiting:
+    for waiter in waiting:
         with pytest.raises(FsError, match="ENOSPC"):
-            await one
+            await waiter
     service.answer = lambda stream, request: pb.Response(id=request.id, first_id=5, id_count=2)
     assert await MetaSliceService(client).new_slice_id() == 5
 
 
 async def test_slices_are_committed_in_order_and_in_bounded_requests(service: FakeMeta, client: MetaClient) -> None:
     slices = [SliceToCommit(1, n, n + 1, 1, 0, 1, b"x") for n in range(1500)]
-    got = await MetaSliceService(client).commit(3, slices, 99, kill_priv=True)
-    assert got.ino == 2  # the second request's
+    inode_attr = await MetaSliceService(client).commit(3, slices, 99, kill_priv=True)
+    assert inode_attr.ino == 2  # from the reply to the second request
     commits = [request.commit_slices for request in service.live.requests]
     assert [len(commit.slices) for commit in commits] == [1024, 476]
-    assert [one.slice for commit in commits for one in commit.slices] == list(range(1, 1501))
+    assert [new_slice.slice for commit in commits for new_slice in commit.slices] == list(range(1, 1501))
     assert all((commit.ino, commit.mtime_ns, commit.kill_priv) == (3, 99, True) for commit in commits)
     first = commits[0].slices[0]
     assert (first.chunk, first.pos, first.size, first.off, first.len, first.data) == (1, 0, 1, 0, 1, b"x")
@@ -580,20 +578,20 @@ async def test_slices_are_read_by_chunk_with_their_inline_contents(service: Fake
         ],
         inline_data=[pb.InlineData(slice=8, data=b"abcd")],
     )
-    got, chunks = await MetaSliceService(client).read(3, 0, 3)
-    assert got.ino == 3
+    inode_attr, chunks = await MetaSliceService(client).read(3, 0, 3)
+    assert inode_attr.ino == 3
     assert chunks[0] == ChunkMap((SliceExtent(0, 4, 8, 0, 4, True),), {8: b"abcd"}, {})
     assert chunks[2] == ChunkMap((SliceExtent(10, 5, 9, 1, 6, False), SliceExtent(20, 5, 9, 0, 6, False)), {}, {})
     assert set(chunks) == {0, 2}
 
 
-# --- company for a frame ---
+# --- batching ---
 
 
-async def test_requests_wait_for_company_until_something_is_answered(
+async def test_requests_are_batched_while_a_frame_is_unanswered(
     service: FakeMeta, client: MetaClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a frame is unanswered, what comes shares the next one; the wait is short and needs no answer to end."""
+    """New requests are held back briefly to share the next frame, which is sent even if no reply arrives."""
     monkeypatch.setattr("keelfs.client.session.sender.HOLD_BACK_S", 0.5)  # a busy machine pauses for more than 2 ms
     service.answer = silent
     client.read(getattr_of())
@@ -606,7 +604,7 @@ async def test_requests_wait_for_company_until_something_is_answered(
     assert len(service.live.frames) == frames + 1
 
 
-async def test_a_cancelled_close_leaves_the_stream_to_other_callers() -> None:
+async def test_a_stream_can_be_closed_again_after_a_cancelled_close() -> None:
     failures: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: failures.append(context))

@@ -30,7 +30,7 @@ A, B, C, D = (Address(name) for name in "abcd")
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[list[FakeMeta]]:
-    """Three of them; the first one leads, the others do not know it."""
+    """Three fake nodes. The first is the leader, and the others do not know which node leads."""
     state = State()
     nodes = [FakeMeta(state) for _ in range(3)]
     for node in nodes:
@@ -44,7 +44,7 @@ async def nodes() -> AsyncIterator[list[FakeMeta]]:
 
 @pytest.fixture
 def black_hole() -> Iterator[Address]:
-    """An address that takes connections in, if at all, and never says a word."""
+    """An address that may accept connections, but never replies."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
         yield Address("127.0.0.1", listening.getsockname()[1])
 
@@ -63,7 +63,7 @@ async def connected(*nodes: FakeMeta | Address, timeouts: Timeouts = QUICK) -> A
 
 
 def move_leadership(nodes: list[FakeMeta], old: int, new: int, *, hint: bool) -> None:
-    """`old` follows from now on, and ends its streams as a node does that is deposed."""
+    """Make node `new` the leader. Node `old` becomes a follower and closes its streams, as a deposed leader does."""
     leader = nodes[new].address if hint else ""
     nodes[new].lead()
     nodes[old].follow(leader)
@@ -74,21 +74,21 @@ def move_leadership(nodes: list[FakeMeta], old: int, new: int, *, hint: bool) ->
 # --- connecting ---
 
 
-async def test_connecting_follows_the_hint_of_a_node_that_does_not_lead(nodes: list[FakeMeta]) -> None:
+async def test_connect_follows_the_leader_hint_of_a_follower(nodes: list[FakeMeta]) -> None:
     nodes[2].follow(nodes[0].address)
     async with connected(nodes[2], nodes[1]) as client:  # the URL does not even name the leader
         await client.change(mkdir())
     assert (len(nodes[2].attaches), len(nodes[1].attaches), len(nodes[0].attaches)) == (1, 0, 1)
 
 
-async def test_connecting_without_a_hint_asks_everybody(nodes: list[FakeMeta]) -> None:
+async def test_connect_tries_all_nodes_without_a_leader_hint(nodes: list[FakeMeta]) -> None:
     async with connected(nodes[1], nodes[2], nodes[0]) as client:
         await client.change(mkdir())
     assert [len(node.attaches) for node in nodes] == [1, 1, 1]
 
 
-async def test_the_first_election_of_a_cluster_is_waited_for(nodes: list[FakeMeta]) -> None:
-    """A mount may start together with its cluster. It gave up."""
+async def test_connect_waits_for_the_first_election(nodes: list[FakeMeta]) -> None:
+    """Regression: a mount that started together with its cluster failed to connect."""
     nodes[0].follow()
     connecting = asyncio.ensure_future(MetaClient.connect(url_of(*nodes), "test", timeouts=replace(QUICK, election_s=30.0)))
     await until(lambda: all(len(node.attaches) >= 2 for node in nodes))
@@ -107,7 +107,7 @@ async def test_an_election_that_never_ends_is_reported(nodes: list[FakeMeta]) ->
     assert all(len(node.attaches) >= 2 for node in nodes)
 
 
-async def test_hints_in_a_circle_come_to_an_end(nodes: list[FakeMeta]) -> None:
+async def test_connect_gives_up_on_circular_leader_hints(nodes: list[FakeMeta]) -> None:
     nodes[0].follow(nodes[1].address)
     nodes[1].follow(nodes[2].address)
     nodes[2].follow(nodes[0].address)
@@ -117,31 +117,31 @@ async def test_hints_in_a_circle_come_to_an_end(nodes: list[FakeMeta]) -> None:
     assert all(1 <= len(node.attaches) <= 2 for node in nodes)
 
 
-async def test_hints_to_ever_new_addresses_come_to_an_end(nodes: list[FakeMeta]) -> None:
+async def test_connect_gives_up_on_an_endless_series_of_leader_hints(nodes: list[FakeMeta]) -> None:
     """A node that invents leaders costs a bounded number of attempts."""
-    lies = (f"127.0.0.1:{port}" for port in range(1, 1000))
-    nodes[0].refuse_attach = lambda attach: (pb.End.UNAVAILABLE, "not-leader", next(lies))  # type: ignore[return-value]
+    false_hints = (f"127.0.0.1:{port}" for port in range(1, 1000))
+    nodes[0].refuse_attach = lambda attach: (pb.End.UNAVAILABLE, "not-leader", next(false_hints))  # type: ignore[return-value]
     with pytest.raises(ClientError, match="Is the server running"):
         await asyncio.wait_for(MetaClient.connect(url_of(nodes[0]), "test", timeouts=QUICK), 60)
     assert [attach.detour for attach in nodes[0].attaches] == [False, True]
-    assert next(lies) == "127.0.0.1:3"
+    assert next(false_hints) == "127.0.0.1:3"
 
 
 @pytest.mark.parametrize("hint", ["not an address", "host:99999", "x" * 5000, "\n", "192.0.2.1:7420"])
-async def test_a_hint_that_cannot_be_followed_does_no_harm(nodes: list[FakeMeta], hint: str) -> None:
-    """The last one is another machine, to which nothing may go in plain text."""
+async def test_an_unusable_leader_hint_is_ignored(nodes: list[FakeMeta], hint: str) -> None:
+    """The last hint is a remote address, which must not be contacted without TLS."""
     nodes[1].follow(hint)
     async with connected(nodes[1], nodes[0]) as client:
         await client.change(mkdir())
 
 
 async def test_an_address_that_never_answers_does_not_block_the_others(nodes: list[FakeMeta], black_hole: Address) -> None:
-    patient = replace(QUICK, attach_s=3600)  # so the first attempt is still open when another one succeeds
-    async with asyncio.timeout(DEADLINE_S), connected(black_hole, nodes[1], nodes[0], timeouts=patient) as client:
+    long_timeouts = replace(QUICK, attach_s=3600)  # so the first attempt is still open when another one succeeds
+    async with asyncio.timeout(DEADLINE_S), connected(black_hole, nodes[1], nodes[0], timeouts=long_timeouts) as client:
         await client.change(mkdir())
 
 
-async def test_a_verdict_is_the_same_everywhere_and_ends_the_search(nodes: list[FakeMeta]) -> None:
+async def test_a_definitive_refusal_stops_the_search_for_a_leader(nodes: list[FakeMeta]) -> None:
     nodes[0].refuse_attach = lambda attach: (pb.End.NOT_FOUND, "no-volume")
     with pytest.raises(ClientError, match="no-volume") as refused:
         await MetaClient.connect(url_of(nodes[0], nodes[1]), "test", timeouts=QUICK)
@@ -160,7 +160,7 @@ async def test_plain_text_to_another_machine_is_refused() -> None:
 
 
 @pytest.mark.parametrize("hint", [True, False])
-async def test_a_session_moves_to_the_new_leader_with_everything_unanswered(nodes: list[FakeMeta], hint: bool) -> None:
+async def test_a_session_moves_to_the_new_leader_and_resends_unanswered_changes(nodes: list[FakeMeta], hint: bool) -> None:
     async with connected(*nodes) as client:
         resets: list[str] = []
         client.events.reset.subscribe(resets.append)
@@ -184,7 +184,7 @@ async def test_a_session_moves_to_the_new_leader_with_everything_unanswered(node
             assert not nodes[1].attaches
 
 
-async def test_the_death_of_the_leader_is_over_when_another_one_leads(nodes: list[FakeMeta]) -> None:
+async def test_changes_resume_when_a_new_leader_replaces_a_dead_one(nodes: list[FakeMeta]) -> None:
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
         await nodes[0].stop()
@@ -203,7 +203,7 @@ async def test_many_changes_of_leader_under_load_apply_every_change_once(nodes: 
     leader, moves = 0, 0
 
     def disturb(node: FakeMeta, stream: Stream, request: pb.Request) -> pb.Response | None:
-        """With every fortieth change another node leads, before the next frame is looked at."""
+        """Apply the request. After every 40th change, move the leadership before the next frame is processed."""
         nonlocal leader, moves
         response = node.apply(stream, request)
         if len(node.applied) >= 40 * (moves + 1):
@@ -230,7 +230,7 @@ async def test_many_changes_of_leader_under_load_apply_every_change_once(nodes: 
         assert client.session_id == 1
 
 
-async def test_nodes_that_the_cluster_names_are_found_when_those_of_the_url_are_gone(nodes: list[FakeMeta]) -> None:
+async def test_a_client_fails_over_to_advertised_nodes_that_are_not_in_its_url(nodes: list[FakeMeta]) -> None:
     nodes[0].addresses = [node.address for node in nodes]
     async with connected(nodes[0]) as client:
         await client.change(mkdir(b"a"))
@@ -240,7 +240,7 @@ async def test_nodes_that_the_cluster_names_are_found_when_those_of_the_url_are_
         assert len(nodes[1].streams) == 1
 
 
-async def test_new_members_are_learnt_while_connected(nodes: list[FakeMeta]) -> None:
+async def test_a_connected_client_learns_of_new_cluster_members(nodes: list[FakeMeta]) -> None:
     async with connected(nodes[0]) as client:
         members = pb.Members(addresses=[nodes[0].address, nodes[2].address, "192.0.2.7:7420", "nonsense:"])
         nodes[0].live.send(notifications=[pb.Notification(members=members)])
@@ -252,7 +252,7 @@ async def test_new_members_are_learnt_while_connected(nodes: list[FakeMeta]) -> 
 
 
 async def test_a_node_with_another_protocol_does_not_end_a_session(nodes: list[FakeMeta]) -> None:
-    """One address of three leads to something else by now; the session lives where the cluster is."""
+    """An unrelated server has taken over one of the three addresses. The session continues at the other nodes."""
 
     async def babble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"SSH-2.0-OpenSSH_9.2\r\n")
@@ -277,7 +277,9 @@ async def test_a_node_with_another_protocol_does_not_end_a_session(nodes: list[F
 # --- a leader that is frozen ---
 
 
-async def test_a_frozen_leader_is_left_for_one_that_leads(nodes: list[FakeMeta], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_switches_from_a_frozen_leader_to_the_new_one(
+    nodes: list[FakeMeta], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.client.session.redial.LOST_TICKS", 10**6)  # silence alone never ends the connection
     async with connected(*nodes) as client:
         resets: list[str] = []
@@ -287,13 +289,13 @@ async def test_a_frozen_leader_is_left_for_one_that_leads(nodes: list[FakeMeta],
         nodes[1].lead()
         await asyncio.wait_for(client.change(mkdir(b"b")), DEADLINE_S)
         assert resets == ["lost", "reconnected"]
-        await until(lambda: nodes[0].live.broken)  # nothing of ours stays in its queues
+        await until(lambda: nodes[0].live.broken)  # so that none of the client's requests stay queued there
         nodes[0].wake()
         await client.change(mkdir(b"c"))
         assert [name for _, _, name in nodes[1].applied] == [b"a", b"b", b"c"]
 
 
-async def test_a_slow_leader_that_still_leads_is_not_left(nodes: list[FakeMeta]) -> None:
+async def test_a_client_stays_with_a_slow_leader(nodes: list[FakeMeta]) -> None:
     for follower in nodes[1:]:
         follower.follow(nodes[0].address)
     async with connected(*nodes) as client:
@@ -308,7 +310,7 @@ async def test_a_slow_leader_that_still_leads_is_not_left(nodes: list[FakeMeta])
         assert len(nodes[0].attaches) == 1
 
 
-async def test_an_idle_client_asks_nobody(nodes: list[FakeMeta]) -> None:
+async def test_an_idle_client_does_not_probe_other_nodes(nodes: list[FakeMeta]) -> None:
     async with connected(*nodes) as client:
         await client.change(mkdir())
         pulse = Pulse()
@@ -316,8 +318,8 @@ async def test_an_idle_client_asks_nobody(nodes: list[FakeMeta]) -> None:
         assert not nodes[1].attaches
 
 
-async def test_what_was_opened_while_others_were_asked_is_held_at_the_new_leader(nodes: list[FakeMeta]) -> None:
-    """The attach that asked the others was written before; a file that is open now would be reaped with it."""
+async def test_a_file_opened_during_a_probe_is_reported_to_the_new_leader(nodes: list[FakeMeta]) -> None:
+    """The probe's attach was built before the open. If the client relied on it, the new leader could free the open file."""
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
         nodes[0].answer = silent
@@ -336,7 +338,7 @@ async def test_what_was_opened_while_others_were_asked_is_held_at_the_new_leader
 
 
 async def test_a_cached_open_that_is_not_reported_yet_is_held_at_the_new_leader(nodes: list[FakeMeta]) -> None:
-    """The file system adds such holds when it hears of the reset."""
+    """The file system registers its cached opens when it is notified of the reset."""
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
         client.events.reset.subscribe(lambda reason: client.hold(9))
@@ -346,8 +348,8 @@ async def test_a_cached_open_that_is_not_reported_yet_is_held_at_the_new_leader(
         assert list(nodes[1].live.attach.open_inodes) == [9]
 
 
-async def test_one_node_under_two_names_is_no_other_process(nodes: list[FakeMeta]) -> None:
-    """The broken-off attempt at the other name took effect in between and replaced the stream that won."""
+async def test_a_stream_replaced_by_an_abandoned_attach_is_not_treated_as_a_takeover(nodes: list[FakeMeta]) -> None:
+    """An abandoned attempt, for example at a second address of the same node, can take effect late and replace the stream."""
     async with connected(nodes[0], timeouts=Timeouts(attach_s=0.2, stagger_s=0.05, close_s=0.5)) as client:
         nodes[0].frozen = True
         nodes[0].live.cut()
@@ -360,7 +362,7 @@ async def test_one_node_under_two_names_is_no_other_process(nodes: list[FakeMeta
         assert client.session_id == 1
 
 
-async def test_a_session_that_is_over_is_over_wherever_it_is_said(nodes: list[FakeMeta]) -> None:
+async def test_a_client_starts_a_new_session_if_the_new_leader_does_not_know_the_old_one(nodes: list[FakeMeta]) -> None:
     async with connected(*nodes) as client:
         nodes[0].answer = silent
         future = client.change(mkdir(b"lost"))
@@ -374,7 +376,7 @@ async def test_a_session_that_is_over_is_over_wherever_it_is_said(nodes: list[Fa
         assert client.session_id == 2
 
 
-# --- the rules alone ---
+# --- dialing and liveness rules, without I/O ---
 
 
 def test_the_delay_between_searches_is_a_small_part_of_the_outage() -> None:
@@ -384,32 +386,32 @@ def test_the_delay_between_searches_is_a_small_part_of_the_outage() -> None:
         outage_s += AFTER_LOSS.delay_s(retries)
 
 
-def test_a_round_asks_each_once_and_the_hinted_one_sooner() -> None:
-    turn = DialRound([A, B, C])
-    assert turn.next() == A
-    turn.failed(A, C)
-    assert turn.next() == C
-    turn.failed(C, None)
-    assert turn.next() == B
-    turn.failed(B, A)  # it may lead by now
-    assert turn.next() == A
-    turn.failed(A, B)
-    assert turn.next() == B
-    turn.failed(B, A)  # twice is enough
-    assert not turn
+def test_a_dial_round_tries_hinted_nodes_first_and_each_node_at_most_twice() -> None:
+    dial_round = DialRound([A, B, C])
+    assert dial_round.next() == A
+    dial_round.failed(A, C)
+    assert dial_round.next() == C
+    dial_round.failed(C, None)
+    assert dial_round.next() == B
+    dial_round.failed(B, A)  # it may lead by now
+    assert dial_round.next() == A
+    dial_round.failed(A, B)
+    assert dial_round.next() == B
+    dial_round.failed(B, A)  # twice is enough
+    assert not dial_round
 
 
-def test_a_hint_at_one_that_is_being_asked_changes_nothing() -> None:
-    turn = DialRound([A, B])
-    turn.next()
-    turn.next()
-    turn.failed(B, A)
-    assert not turn
-    turn.failed(A, D)
-    assert turn.next() == D
+def test_a_hint_to_a_node_that_is_being_dialed_is_ignored() -> None:
+    dial_round = DialRound([A, B])
+    dial_round.next()
+    dial_round.next()
+    dial_round.failed(B, A)
+    assert not dial_round
+    dial_round.failed(A, D)
+    assert dial_round.next() == D
 
 
-def test_endpoints_put_what_works_first_and_keep_what_the_url_names() -> None:
+def test_endpoints_prefer_working_nodes_and_never_drop_those_of_the_url() -> None:
     endpoints = Endpoints([A, B])
     endpoints.prefer(B)
     assert endpoints.all == (B, A)
@@ -425,7 +427,7 @@ def test_endpoints_put_what_works_first_and_keep_what_the_url_names() -> None:
     assert len(endpoints.all) < 100
 
 
-def test_a_pulse_pings_a_silent_line_and_gives_it_up() -> None:
+def test_a_silent_connection_is_pinged_and_then_declared_lost() -> None:
     pulse = Pulse()
     pulse.tick(1, 0, waiting=False)
     doubts = [pulse.tick(1, 0, waiting=False) for _ in range(LOST_TICKS)]
@@ -436,7 +438,7 @@ def test_a_pulse_pings_a_silent_line_and_gives_it_up() -> None:
     assert pulse.tick(2, 0, waiting=False) is Doubt.NONE
 
 
-def test_a_pulse_doubts_a_line_on_which_notifications_come_but_no_answers() -> None:
+def test_notifications_without_replies_trigger_probes_of_other_nodes() -> None:
     pulse = Pulse()
     doubts = [pulse.tick(n, 0, waiting=True) for n in range(1, 60)]
     assert doubts[: STALL_TICKS - 1] == [Doubt.NONE] * (STALL_TICKS - 1)

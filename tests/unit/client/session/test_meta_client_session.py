@@ -1,4 +1,4 @@
-"""The client's rules without any I/O: frames, watermark, holds, limits, what a loss leaves, and acknowledgements."""
+"""The client's session logic without I/O: frames, `acked_seq`, holds, limits, reconnects and acknowledgments."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ def ids_sent(session: Session) -> list[int]:
     return [] if frame is None else [request.id for request in requests_of(frame)]
 
 
-async def test_a_frame_holds_everything_in_line_as_it_was_asked() -> None:
+async def test_a_frame_contains_all_queued_requests_in_order() -> None:
     session = Session(FrameLimits())
     big = bytes(range(256)) * 300
-    asked = [mkdir(), getattr_of(), pb.Request(setxattr=pb.SetXattr(ino=3, name=b"n", value=big))]
-    for request, change in zip(asked, (True, False, True), strict=True):
+    requests = [mkdir(), getattr_of(), pb.Request(setxattr=pb.SetXattr(ino=3, name=b"n", value=big))]
+    for request, change in zip(requests, (True, False, True), strict=True):
         session.submit(request, change=change)
     frame = frame_of(session)
     assert frame is not None
     assert [(r.id, r.seq) for r in requests_of(frame)] == [(1, 1), (2, 0), (3, 2)]
-    assert requests_of(frame) == asked
+    assert requests_of(frame) == requests
     assert frame_of(session) is None
 
 
@@ -60,23 +60,23 @@ async def test_every_length_of_request_is_framed(body: int) -> None:
     assert [len(r.mkdir.name) for r in requests_of(frame)] == [body, 5]
 
 
-async def test_the_watermark_passes_only_what_is_answered_without_gaps() -> None:
+async def test_acked_seq_stops_at_the_first_unanswered_change() -> None:
     session = Session(FrameLimits())
     for _ in range(4):
         session.submit(mkdir(), change=True)
     session.next_frame()
-    seen = []
+    acked_seqs = []
     for id in (2, 4, 1, 3):
         session.take([pb.Response(id=id)])
         frame = frame_of(session, due=True)
         assert frame is not None
-        seen.append(frame.acked_seq)
-    assert seen == [0, 0, 2, 4]
+        acked_seqs.append(frame.acked_seq)
+    assert acked_seqs == [0, 0, 2, 4]
 
 
 @given(st.permutations(range(1, 9)))
 @settings(max_examples=50)
-def test_the_watermark_in_any_order_of_answers(order: list[int]) -> None:
+def test_acked_seq_is_correct_for_any_order_of_replies(order: list[int]) -> None:
     async def run() -> None:
         session = Session(FrameLimits())
         for _ in order:
@@ -90,7 +90,7 @@ def test_the_watermark_in_any_order_of_answers(order: list[int]) -> None:
     asyncio.run(run())
 
 
-async def test_an_error_becomes_fs_error_and_an_unknown_answer_nothing() -> None:
+async def test_an_error_reply_raises_fs_error_and_an_unknown_reply_is_ignored() -> None:
     session = Session(FrameLimits())
     future = session.submit(mkdir(), change=True)
     session.next_frame()
@@ -100,7 +100,7 @@ async def test_an_error_becomes_fs_error_and_an_unknown_answer_nothing() -> None
     assert session.acked_seq == 1
 
 
-async def test_what_is_unanswered_goes_out_again_in_order_with_its_seq() -> None:
+async def test_resume_resends_unanswered_requests_in_order_with_their_seq() -> None:
     session = Session(FrameLimits())
     for n in range(5):
         session.submit(mkdir(b"%d" % n), change=True)
@@ -161,7 +161,7 @@ async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
     assert [r.seq for r in requests_of(frame)] == [1]
 
 
-async def test_answers_to_opens_are_held_and_releases_travel_with_the_next_frame() -> None:
+async def test_successful_opens_add_holds_and_releases_join_the_next_frame() -> None:
     session = Session(FrameLimits())
     session.submit(create(), change=True)
     session.submit(pb.Request(open=pb.Open(ino=8)), change=False)
@@ -184,7 +184,7 @@ async def test_answers_to_opens_are_held_and_releases_travel_with_the_next_frame
     assert list(frame.released) == []
 
 
-async def test_a_release_is_taken_back_when_the_inode_is_opened_again() -> None:
+async def test_reopening_an_inode_cancels_its_pending_release() -> None:
     session = Session(FrameLimits())
     session.hold(7)
     session.release(7)
@@ -194,8 +194,8 @@ async def test_a_release_is_taken_back_when_the_inode_is_opened_again() -> None:
     assert list(frame.released) == []
 
 
-async def test_no_release_overtakes_an_open_that_is_on_its_way() -> None:
-    """Found in design: Open(7) sent, release(7) of an older handle sent, and the server lets go of what was just opened."""
+async def test_a_release_is_not_sent_while_an_open_is_in_flight() -> None:
+    """Otherwise the release of an older handle could make the server drop the inode that was just opened again."""
     session = Session(FrameLimits())
     session.hold(7)
     session.submit(pb.Request(open=pb.Open(ino=7)), change=False)
@@ -213,7 +213,7 @@ async def test_no_release_overtakes_an_open_that_is_on_its_way() -> None:
     assert session.held() == {7: 1}
 
 
-async def test_insisting_on_releases_holds_openings_back_until_none_is_on_its_way() -> None:
+async def test_forced_releases_delay_new_opens_until_no_open_is_in_flight() -> None:
     session = Session(FrameLimits())
     session.hold(9)
     session.submit(create(), change=True)
@@ -231,7 +231,7 @@ async def test_insisting_on_releases_holds_openings_back_until_none_is_on_its_wa
     assert (list(frame.released), [r.id for r in requests_of(frame)]) == ([9], [3])
 
 
-async def test_an_open_whose_caller_is_gone_is_released() -> None:
+async def test_a_cancelled_open_is_released_when_its_reply_arrives() -> None:
     session = Session(FrameLimits())
     session.submit(create(), change=True).cancel()
     session.next_frame()
@@ -242,7 +242,7 @@ async def test_an_open_whose_caller_is_gone_is_released() -> None:
     assert list(frame.released) == [7]
 
 
-async def test_attach_again_asserts_what_is_held_and_forgets_older_releases() -> None:
+async def test_a_reattach_lists_the_open_inodes_and_drops_older_releases() -> None:
     session = Session(FrameLimits())
     session.id, session.secret = 4, b"s"
     session.hold(7)
@@ -256,8 +256,8 @@ async def test_attach_again_asserts_what_is_held_and_forgets_older_releases() ->
     assert list(frame.released) == []
 
 
-async def test_what_is_released_while_attaching_is_said_again() -> None:
-    """The attach is under way with inode 7 in it; the service would hold it for ever."""
+async def test_a_release_during_an_attach_is_sent_afterwards() -> None:
+    """The attach in flight lists inode 7 as open, so without the release the service would hold it forever."""
     session = Session(FrameLimits())
     session.id = 4
     session.hold(7)
@@ -272,7 +272,7 @@ async def test_what_is_released_while_attaching_is_said_again() -> None:
     assert not session.holds_only(attach.open_inodes)
 
 
-async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
+async def test_ending_a_session_fails_pending_requests_and_resets_its_state() -> None:
     session = Session(FrameLimits())
     session.id = 4
     sent = session.submit(mkdir(), change=True)
@@ -293,7 +293,7 @@ async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
     assert list(frame.released) == []
 
 
-async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_one() -> None:
+async def test_only_requests_that_are_safe_to_retry_carry_over_to_the_next_session() -> None:
     session = Session(FrameLimits())
     maybe_done = session.submit(mkdir(), change=True)
     allocated = session.submit(pb.Request(allocate_ids=pb.AllocateIds(kind=2, count=10)), change=True)
@@ -336,16 +336,16 @@ async def test_changes_under_a_lease_do_not_outlive_their_session() -> None:
     assert session.next_frame() is None
 
 
-async def test_deadlines_fail_the_caller_and_keep_the_change() -> None:
+async def test_a_timed_out_change_fails_its_caller_but_is_still_sent() -> None:
     session = Session(FrameLimits())
-    late = session.submit(mkdir(), change=True, deadline_s=10.0)
-    patient = session.submit(mkdir(), change=True)
+    with_deadline = session.submit(mkdir(), change=True, deadline_s=10.0)
+    without_deadline = session.submit(mkdir(), change=True)
     session.pass_deadlines(9.9)
-    assert not late.done()
+    assert not with_deadline.done()
     session.pass_deadlines(10.0)
     with pytest.raises(FsError, match="ETIMEDOUT"):
-        await late
-    assert not patient.done()
+        await with_deadline
+    assert not without_deadline.done()
     session.resume(())
     assert ids_sent(session) == [1, 2]
     session.take([pb.Response(id=1), pb.Response(id=2)])
@@ -380,7 +380,7 @@ async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> Non
 
 
 @pytest.mark.parametrize("stream_ends", [False, True])
-async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_stream_is_alive(stream_ends: bool) -> None:
+async def test_a_frame_is_acknowledged_after_all_listeners_unless_its_stream_closed(stream_ends: bool) -> None:
     acknowledged: list[bytes] = []
     events, waits = SessionEvents(), [asyncio.Future[None](), asyncio.Future[None]()]
     for wait in (*waits, None):
@@ -400,7 +400,7 @@ async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_strea
     assert len(acknowledged) == (not stream_ends)
 
 
-def test_the_places_of_a_slice_are_not_divided() -> None:
+def test_the_extents_of_one_slice_are_not_split_across_commits() -> None:
     lone = [SliceToCommit(0, n, n + 1, 1, 0, 1, b"") for n in range(COMMIT_SLICES_MAX - 10)]
     shared = [SliceToCommit(0, 5000 + n, 9999, 20, n, 1, b"") for n in range(20)]
     assert list(_parts([*lone, *shared])) == [lone, shared]
@@ -409,12 +409,12 @@ def test_the_places_of_a_slice_are_not_divided() -> None:
 
 def test_inline_bytes_of_a_request_are_bounded() -> None:
     inline = [SliceToCommit(0, n * 4096, n + 1, 4096, 0, 4096, bytes(4096)) for n in range(20)]
-    assert [sum(len(one.data) for one in part) for part in _parts(inline)] == [COMMIT_BYTES_MAX, 4 * 4096]
+    assert [sum(len(inline_slice.data) for inline_slice in part) for part in _parts(inline)] == [COMMIT_BYTES_MAX, 4 * 4096]
     assert COMMIT_BYTES_MAX == 64 << 10
 
 
-async def test_a_client_that_closes_lets_its_search_for_a_leader_clean_up() -> None:
-    """The second cancellation reached the search, which then left the streams of its attempts open."""
+async def test_closing_a_client_does_not_interrupt_the_cleanup_of_its_leader_search() -> None:
+    """Regression: a second cancellation interrupted the search's cleanup, which left the streams of its attempts open."""
     cleaning, go_on, cleaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def search() -> None:

@@ -33,7 +33,7 @@ QUICK = Timeouts(attach_s=5.0, close_s=0.5)
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """ours/: authority, node n1, client c1; theirs/: another cluster's."""
+    """Certificates of two clusters, in ours/ and theirs/. Each has a CA, the node n1 and the client c1."""
     base = tmp_path_factory.mktemp("certificates")
     for cluster in ("ours", "theirs"):
         directory = base / cluster
@@ -44,17 +44,17 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return base
 
 
-def server_context(directory: Path, who: str = "n1", trust: Path | None = None) -> ssl.SSLContext:
+def server_context(directory: Path, identity: str = "n1", trust: Path | None = None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(directory / f"{who}.crt", directory / f"{who}.key")
+    context.load_cert_chain(directory / f"{identity}.crt", directory / f"{identity}.key")
     context.load_verify_locations((trust or directory) / "ca.crt")
     context.verify_mode = ssl.CERT_REQUIRED
     return context
 
 
-def access(directory: Path, who: str = "c1") -> ConnectionSecurity:
+def access(directory: Path, identity: str = "c1") -> ConnectionSecurity:
     return ConnectionSecurity(
-        ClientTlsFiles(directory / "ca.crt", directory / f"{who}.crt", directory / f"{who}.key").context()
+        ClientTlsFiles(directory / "ca.crt", directory / f"{identity}.crt", directory / f"{identity}.key").context()
     )
 
 
@@ -68,14 +68,14 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[VolumeUrl]:
         await service.stop()
 
 
-async def refusal(url: VolumeUrl, how: ConnectionSecurity) -> ClientError:
+async def refusal(url: VolumeUrl, security: ConnectionSecurity) -> ClientError:
     with pytest.raises(ClientError) as refused:
-        await MetaClient.connect(url, "test", access=how, timeouts=QUICK)
+        await MetaClient.connect(url, "test", access=security, timeouts=QUICK)
     assert "\n" not in str(refused.value)
     return refused.value
 
 
-async def test_a_session_over_mutual_tls(certificates: Path) -> None:
+async def test_a_session_works_over_mutual_tls(certificates: Path) -> None:
     ours = certificates / "ours"
     async with node(server_context(ours)) as url:
         client = await MetaClient.connect(url, "test", access=access(ours), timeouts=QUICK)
@@ -84,14 +84,14 @@ async def test_a_session_over_mutual_tls(certificates: Path) -> None:
         await client.close()
 
 
-async def test_a_node_of_another_cluster(certificates: Path) -> None:
+async def test_a_node_certificate_of_another_cluster_is_rejected(certificates: Path) -> None:
     async with node(server_context(certificates / "theirs")) as url:
         error = await refusal(url, access(certificates / "ours"))
     assert error.exit_code == 12
     assert "not signed by the CA in --tls-ca" in str(error)
 
 
-async def test_a_client_of_another_cluster(certificates: Path) -> None:
+async def test_a_client_certificate_of_another_cluster_is_rejected(certificates: Path) -> None:
     ours, theirs = certificates / "ours", certificates / "theirs"
     files = ClientTlsFiles(ours / "ca.crt", theirs / "c1.crt", theirs / "c1.key")
     async with node(server_context(ours)) as url:
@@ -100,7 +100,7 @@ async def test_a_client_of_another_cluster(certificates: Path) -> None:
     assert "--tls-cert" in str(error)
 
 
-async def test_a_client_without_a_certificate(certificates: Path) -> None:
+async def test_a_client_without_a_certificate_is_rejected(certificates: Path) -> None:
     ours = certificates / "ours"
     async with node(server_context(ours)) as url:
         error = await refusal(url, ConnectionSecurity(ClientTlsFiles(ours / "ca.crt").context()))
@@ -108,8 +108,8 @@ async def test_a_client_without_a_certificate(certificates: Path) -> None:
     assert "--tls-cert" in str(error)
 
 
-async def test_a_client_that_passes_itself_off_as_a_node(certificates: Path) -> None:
-    """Its certificate is the cluster's, but names no node."""
+async def test_a_server_that_presents_a_client_certificate_is_rejected(certificates: Path) -> None:
+    """The certificate is signed by the cluster's CA, but names no node."""
     ours = certificates / "ours"
     context = server_context(ours)
     context.load_cert_chain(ours / "c1.crt", ours / "c1.key")
@@ -118,7 +118,7 @@ async def test_a_client_that_passes_itself_off_as_a_node(certificates: Path) -> 
     assert error.exit_code == 12
 
 
-def test_only_a_node_passes_for_one() -> None:
+def test_only_a_node_uri_in_a_certificate_identifies_a_node() -> None:
     def names(*names: tuple[str, str]) -> dict[str, object]:
         return {"subjectAltName": names}
 
@@ -135,13 +135,13 @@ def test_only_a_node_passes_for_one() -> None:
 
 
 @pytest.mark.full
-async def test_tls_to_a_port_in_plain_text(certificates: Path) -> None:
+async def test_connecting_with_tls_to_a_plaintext_port_fails(certificates: Path) -> None:
     async with node(None) as url:
         error = await refusal(url, access(certificates / "ours"))
     assert error.exit_code == 11
 
 
-async def test_plain_text_to_a_port_with_tls(certificates: Path) -> None:
+async def test_connecting_in_plaintext_to_a_tls_port_suggests_tls(certificates: Path) -> None:
     async with node(server_context(certificates / "ours")) as url:
         error = await refusal(url, ConnectionSecurity())
     assert error.exit_code == 11
@@ -149,8 +149,8 @@ async def test_plain_text_to_a_port_with_tls(certificates: Path) -> None:
 
 
 @pytest.mark.parametrize("linger_s", [None, 0], ids=["closed", "reset"])
-async def test_a_server_that_ends_plain_text_without_an_answer(linger_s: int | None) -> None:
-    """As one that expects TLS does. When it closes the connection with unread data, the client sees a reset."""
+async def test_a_plaintext_connection_closed_without_a_reply_suggests_tls(linger_s: int | None) -> None:
+    """A server that expects TLS behaves like this. If it closes the connection with unread data, the client sees a reset."""
 
     class Server(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -172,7 +172,7 @@ async def test_a_server_that_ends_plain_text_without_an_answer(linger_s: int | N
     assert TLS_ADVICE in str(error)
 
 
-def test_files_that_do_not_fit(certificates: Path, tmp_path: Path) -> None:
+def test_unreadable_or_mismatched_tls_files_are_rejected(certificates: Path, tmp_path: Path) -> None:
     ours, theirs = certificates / "ours", certificates / "theirs"
     junk = tmp_path / "junk.pem"
     junk.write_text("hello")
@@ -184,34 +184,34 @@ def test_files_that_do_not_fit(certificates: Path, tmp_path: Path) -> None:
         (ClientTlsFiles(ours / "ca.crt", junk, ours / "c1.key"), "cannot be used together"),
         (ClientTlsFiles(ours / "ca.crt", ours / "c1.crt", junk), "cannot be used together"),
     ]
-    for files, why in cases:
-        with pytest.raises(ClientError, match=why) as refused:
+    for files, message in cases:
+        with pytest.raises(ClientError, match=message) as refused:
             files.context()
         assert refused.value.exit_code == 2
 
 
-def test_options_that_belong_together() -> None:
+def test_incomplete_tls_options_are_rejected() -> None:
     assert ClientTlsFiles.given("", "", "") is None
     for ca, cert, key in (("", "c", "k"), ("a", "c", ""), ("a", "", "k")):
         with pytest.raises(ClientError, match="--tls"):
             ClientTlsFiles.given(ca, cert, key)
 
 
-async def test_a_mount_says_which_certificate_ran_out_and_goes_on_with_a_new_one(certificates: Path, tmp_path: Path) -> None:
-    """The server stops to accept the old one, as after a change of the authority."""
+async def test_a_mount_logs_a_certificate_error_once_and_reconnects_with_new_files(certificates: Path, tmp_path: Path) -> None:
+    """The server stops accepting the old certificate, as after a change of the CA."""
     theirs = certificates / "theirs"
     for name in ("ca.crt", "c1.crt", "c1.key"):
         shutil.copy(certificates / "ours" / name, tmp_path / name)
     service = FakeMeta(tls=server_context(certificates / "ours"))
     await service.start()
-    with capture_logs() as said:
+    with capture_logs() as logs:
         client = await MetaClient.connect(
             VolumeUrl.parse(f"keel://{service.address}/data"), "test", access=access(tmp_path), timeouts=QUICK
         )
         await service.stop()
         service._tls = server_context(theirs)
         await service.start()
-        await until(lambda: [line for line in said if "cannot reach the metadata servers" in line["event"]], "a complaint")
+        await until(lambda: [line for line in logs if "cannot reach the metadata servers" in line["event"]], "a complaint")
         assert not client.connected
         (tmp_path / "c1.crt").write_text("half a cert")
         for name in ("ca.crt", "c1.key", "c1.crt"):
@@ -219,12 +219,12 @@ async def test_a_mount_says_which_certificate_ran_out_and_goes_on_with_a_new_one
         await until(lambda: client.connected, "the connection")
         await client.close()
         await service.stop()
-    complaints = [line for line in said if "cannot reach the metadata servers" in line["event"]]
+    complaints = [line for line in logs if "cannot reach the metadata servers" in line["event"]]
     assert len(complaints) == 1
     assert "not signed by the CA in --tls-ca" in complaints[0]["why"]
 
 
-def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
+def test_the_expiry_message_names_the_expired_certificate_file(tmp_path: Path) -> None:
     long_ago = time.time() - 50 * 86400
     make_ca(tmp_path, clock=lambda: long_ago)
     make_client(tmp_path, "c1", days=10, clock=lambda: long_ago)
@@ -236,10 +236,10 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("cuts", "after_s"), [(1, 0.0), (3, 5.0)])
-async def test_a_crowded_node_that_cuts_connections_does_not_reject_the_certificate(
+async def test_a_connection_dropped_by_an_overloaded_node_is_not_a_certificate_error(
     certificates: Path, monkeypatch: pytest.MonkeyPatch, cuts: int, after_s: float
 ) -> None:
-    """It may cut one at once, and any number after they have waited."""
+    """An overloaded node may drop one connection immediately, and any number of connections after they have waited."""
     connections: list[asyncio.StreamWriter] = []
     monkeypatch.setattr(meta_stream, "lease_time", lambda: len(connections) * after_s)
 
@@ -255,8 +255,8 @@ async def test_a_crowded_node_that_cuts_connections_does_not_reject_the_certific
         assert "no-volume" in str(await refusal(url, access(certificates / "ours")))
 
 
-async def test_the_attach_of_a_cut_connection_may_replace_the_stream_of_the_next(certificates: Path) -> None:
-    """The node goes on with an attach after it has cut the connection. That is no takeover by another process."""
+async def test_a_late_attach_on_a_dropped_connection_is_not_treated_as_a_takeover(certificates: Path) -> None:
+    """The node still processes an attach after it has dropped the connection, which replaces the client's next stream."""
     service = FakeMeta(tls=server_context(certificates / "ours"))
     service.refuse_attach = lambda attach: service.connections[0].cut() if len(service.connections) == 1 else None
     await service.start()
@@ -273,7 +273,7 @@ async def test_the_attach_of_a_cut_connection_may_replace_the_stream_of_the_next
         await service.stop()
 
 
-async def test_a_reset_after_the_handshake_points_to_the_certificate(certificates: Path) -> None:
+async def test_a_reset_after_the_handshake_is_reported_as_a_rejected_certificate(certificates: Path) -> None:
     async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

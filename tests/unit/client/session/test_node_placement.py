@@ -22,16 +22,16 @@ def placed(session: int, sessions: int, count: int = 4, wish: str = AUTO, *, is_
 
 
 def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
-    """In twelfths."""
-    firsts = Counter(placed(one, sessions, is_snapshot=is_snapshot).ranked()[0] for one in range(1, 1201))
+    """Return the share of mounts that prefer each of the four nodes, in twelfths."""
+    firsts = Counter(placed(session, sessions, is_snapshot=is_snapshot).ranked()[0] for session in range(1, 1201))
     return [round(firsts[node] / 100) for node in NODES[:4]]
 
 
-def test_a_larger_crowd_makes_no_more_moves_a_second() -> None:
+def test_the_rate_of_moves_between_nodes_does_not_grow_with_the_crowd() -> None:
     assert [count / placed(1, count).slowdown for count in (FEW, CROWD, 10 * CROWD)] == [FEW, CROWD, CROWD]
 
 
-def test_few_mounts_stay_at_the_leader_more_spread_and_many_avoid_it() -> None:
+def test_mounts_move_away_from_the_leader_as_their_number_grows() -> None:
     assert not placed(1, FEW).takes_any_node
     assert placed(1, FEW).better(NODES[1], is_proxied=True) == [NODES[0]]
     assert shares(FEW + 1) == shares(1, is_snapshot=True) == [3, 3, 3, 3]
@@ -39,43 +39,43 @@ def test_few_mounts_stay_at_the_leader_more_spread_and_many_avoid_it() -> None:
 
 
 def test_a_new_node_takes_its_share_and_no_other_mount_moves() -> None:
-    moves = [placed(one, 9999, 5).better(placed(one, 9999).ranked()[0], is_proxied=True) for one in range(1, 401)]
-    assert {tuple(one) for one in moves} == {(), (NODES[4],)}
+    moves = [placed(session, 9999, 5).better(placed(session, 9999).ranked()[0], is_proxied=True) for session in range(1, 401)]
+    assert {tuple(targets) for targets in moves} == {(), (NODES[4],)}
     assert 70 < sum(map(len, moves)) < 130
 
 
-def test_a_clearly_nearer_node_comes_first_and_one_that_was_never_reached_not_at_all() -> None:
+def test_nearer_nodes_rank_first_and_unreached_nodes_are_left_out() -> None:
     firsts = set()
     for session in range(1, 50):
-        one = placed(session, 500)
-        one.round_trips_s = {NODES[0]: 0.03, NODES[1]: 0.0002, NODES[2]: 0.0015}
-        assert (one.ranked()[2:], one.unmeasured()) == ([NODES[0]], [NODES[0], NODES[3]])
-        firsts.add(one.ranked()[0])
+        placement = placed(session, 500)
+        placement.round_trips_s = {NODES[0]: 0.03, NODES[1]: 0.0002, NODES[2]: 0.0015}
+        assert (placement.ranked()[2:], placement.unmeasured()) == ([NODES[0]], [NODES[0], NODES[3]])
+        firsts.add(placement.ranked()[0])
     assert firsts == {NODES[1], NODES[2]}
 
 
 def test_a_node_is_far_only_after_three_slow_round_trips() -> None:
-    one, (near, noisy, far) = placed(1, 500, count=3), NODES[:3]
-    one.round_trips_s = {}
+    placement, (near, noisy, far) = placed(1, 500, count=3), NODES[:3]
+    placement.round_trips_s = {}
     for times_s in ({near: 0.0002, noisy: 0.03, far: 0.03}, {noisy: 0.0002, far: 0.03}, {far: 0.03}, {}):
-        assert one.unmeasured() == list(times_s)
+        assert placement.unmeasured() == list(times_s)
         for node, time_s in times_s.items():
-            one.measured(node, time_s)
-    assert one.ranked()[-1] == far
+            placement.measured(node, time_s)
+    assert placement.ranked()[-1] == far
 
 
 def test_a_new_client_first_tries_the_node_that_it_will_prefer() -> None:
     for session in range(1, 20):
-        known = placed(session, 500)
-        assert Placement(AUTO, seed=known.seed).guessed(NODES[:4]) == known.ranked()
-        assert known.guessed(NODES) == Placement(LEADER, seed=known.seed).guessed(NODES) == NODES
+        placement = placed(session, 500)
+        assert Placement(AUTO, seed=placement.seed).guessed(NODES[:4]) == placement.ranked()
+        assert placement.guessed(NODES) == Placement(LEADER, seed=placement.seed).guessed(NODES) == NODES
 
 
 def test_the_leader_is_recognized_under_another_name() -> None:
     assert placed(1, 500, wish="n0").better(Address("alias"), is_proxied=False) == []
 
 
-def test_a_wish_overrides_the_size_unless_the_cluster_has_no_proxies() -> None:
+def test_a_preferred_node_overrides_automatic_placement_if_there_are_proxies() -> None:
     assert not placed(1, 9999, wish=LEADER, is_snapshot=True).takes_any_node
     named = placed(1, 1, wish="n2")
     assert named.ranked()[0] == NODES[2]
@@ -86,7 +86,7 @@ def test_a_wish_overrides_the_size_unless_the_cluster_has_no_proxies() -> None:
 
 
 def test_a_preferred_node_is_also_preferred_in_another_raft_group() -> None:
-    """The mount warned that the node is unknown, and asked the wrong group every 2 s."""
+    """Regression: the mount warned that the node was unknown, and asked the wrong group every 2 s."""
     assert len(PORT_SHIFTS) == 2 * GROUPS_MAX - 1
     nodes = (Address("a", 7426), Address("b", 7426), Address("b", 7618))
     for wish, preferred in (("b:7420", nodes[1]), ("b:7612", nodes[2]), ("a:7429", nodes[0])):

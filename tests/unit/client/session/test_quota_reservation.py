@@ -1,4 +1,4 @@
-"""Writing below a limit on bytes: refused by write(2), to the byte, and without a question where there is no limit."""
+"""Writes under a byte quota: write(2) enforces the exact limit, and files without a limit need no reservations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.kit.client.manual_threads import ManualClock
 
 
 class Mounted:
-    """`limit`: of bytes for everything; None: another directory has one."""
+    """A mount with a quota of `limit` bytes on its root. If `limit` is None, only an unrelated directory has a quota."""
 
     def __init__(self, limit: int | None) -> None:
         self.meta = LocalMeta()
@@ -69,12 +69,12 @@ async def test_a_write_is_short_where_the_quota_ends_and_the_next_is_refused() -
     assert await mounted.write(file, 8 * UNIT, 8 * UNIT) == 2 * UNIT
     with pytest.raises(FsError, match="EDQUOT"):
         await mounted.write(file, 10 * UNIT, 1)
-    assert await mounted.write(file, 0, 10 * UNIT) == 10 * UNIT  # what is there may be written over
+    assert await mounted.write(file, 0, 10 * UNIT) == 10 * UNIT  # overwriting needs no more quota
     await mounted.close(file)
     assert mounted.meta.path(b"f").size == 10 * UNIT
 
 
-async def test_what_fits_into_a_unit_that_is_paid_is_taken() -> None:
+async def test_a_write_may_fill_up_an_already_charged_unit() -> None:
     mounted = Mounted(UNIT)
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 100) == 100
@@ -83,7 +83,7 @@ async def test_what_fits_into_a_unit_that_is_paid_is_taken() -> None:
         await mounted.write(file, UNIT, 1)
 
 
-async def test_where_no_limit_holds_one_question_serves_a_directory() -> None:
+async def test_a_directory_without_a_limit_needs_one_reservation_request() -> None:
     mounted = Mounted(None)
     for name in (b"f", b"g", b"h"):
         file = await mounted.open(name)
@@ -102,7 +102,7 @@ async def test_files_of_a_directory_share_their_reservation() -> None:
     assert mounted.meta.counts["reserve_quota"] == 1
 
 
-async def test_a_tree_that_is_made_here_asks_once() -> None:
+async def test_a_locally_created_tree_needs_one_reservation_request() -> None:
     mounted = Mounted(64 << 20)
 
     async def fill(parent: int, name: bytes) -> None:
@@ -122,7 +122,7 @@ async def test_a_tree_that_is_made_here_asks_once() -> None:
     assert mounted.meta.counts["reserve_quota"] == 2
 
 
-async def test_quota_that_nobody_uses_is_returned() -> None:
+async def test_unused_reserved_quota_is_returned() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, UNIT)
@@ -131,7 +131,7 @@ async def test_quota_that_nobody_uses_is_returned() -> None:
         mounted.meta.leader.tables.reservations.reserve(mounted.meta.other, mounted.meta.path(b"f"), 64 << 20, 64 << 20)
     mounted.meta.hear()
     await mounted.fs.cache.settled()
-    assert mounted.reserved == UNIT  # what is dirty
+    assert mounted.reserved == UNIT  # only for the dirty data
     await mounted.close(file)
     for _ in range(3):
         mounted.clock.advance(IDLE_S)
@@ -140,7 +140,7 @@ async def test_quota_that_nobody_uses_is_returned() -> None:
     assert not mounted.clock.timers
 
 
-async def test_a_closed_file_system_returns_no_quota_any_more() -> None:
+async def test_a_closed_file_system_sends_no_return_quota_requests() -> None:
     """The request would fail on the closed session, and leave a warning in the log."""
     mounted = Mounted(64 << 20)
     await mounted.write(await mounted.open(b"f"), 0, UNIT)
@@ -152,11 +152,11 @@ async def test_a_closed_file_system_returns_no_quota_any_more() -> None:
     assert mounted.meta.counts["return_quota"] == before
 
 
-async def test_while_others_return_quota_it_is_asked_again() -> None:
+async def test_a_reservation_is_retried_on_eagain_until_it_times_out() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     mounted.meta.failures["reserve_quota"] = errno.EAGAIN
-    with pytest.raises(FsError, match="EDQUOT"):  # nobody waits for ever
+    with pytest.raises(FsError, match="EDQUOT"):  # the retries time out
         await mounted.write(file, 0, UNIT)
     assert sum(mounted.clock.slept) >= 10
     assert mounted.meta.counts["reserve_quota"] > 10
@@ -164,7 +164,7 @@ async def test_while_others_return_quota_it_is_asked_again() -> None:
     assert await mounted.write(file, 0, UNIT) == UNIT
 
 
-async def test_after_a_reconnect_quota_is_reserved_for_what_is_dirty() -> None:
+async def test_quota_for_dirty_data_is_reserved_again_after_a_reconnect() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
@@ -176,7 +176,7 @@ async def test_after_a_reconnect_quota_is_reserved_for_what_is_dirty() -> None:
 
 
 async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
-    """The next write forgot it, so the mount accepted more than the limit, and `close` failed."""
+    """Regression: the next write ignored the dirty data, so the mount accepted more than the limit, and `close` failed."""
     mounted = Mounted(8 * UNIT)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
@@ -190,12 +190,12 @@ async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
 
 
 async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> None:
-    """It named a pool with a negative number, which no request can hold. So `close` failed with EIO at a failover."""
+    """Regression: the commit had a negative pool number, which cannot be encoded, so `close` failed with EIO at a failover."""
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 100)
     mounted.meta.reset("reconnected")
-    pool, quota_bytes = mounted.reservation.leaves(file[0], 100)
+    pool, quota_bytes = mounted.reservation.charge_commit(file[0], 100)
     assert pb.CommitSlices(pool=pool, reserved_bytes=quota_bytes) == pb.CommitSlices(reserved_bytes=UNIT)
     await mounted.fs.cache.settled()
     assert not mounted.reserved  # no later write may use what the commit has used
@@ -204,13 +204,14 @@ async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> Non
 
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_applied: bool) -> None:
-    """It did not count until it was applied, so a new leader granted its quota again, and `close` failed."""
+    """Regression: the commit did not count until it was applied, so a new leader granted its quota again and `close` failed."""
     mounted = Mounted(8 * UNIT)
     meta, file = mounted.meta, await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
     service = MetaSliceService(meta, mounted.reservation)
     part = SliceToCommit(0, 0, await service.new_slice_id(), 3 * UNIT, 0, 3 * UNIT, b"")
-    meta.holding, meta.failures = True, {} if is_applied else {"commit_slices": errno.EIO}
+    meta.holding = True
+    meta.failures = {} if is_applied else {"commit_slices": errno.EIO}
     commit = asyncio.create_task(service.commit(file[0], [part], 0, False))
     await asyncio.sleep(0)
     meta.holding, meta.failures = False, {}
@@ -227,7 +228,7 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
 
 
 async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None:
-    """It got a negative amount, which no answer can hold, and that stopped the server."""
+    """Regression: the renewal was granted a negative amount, which cannot be encoded, and the server stopped."""
     mounted = Mounted(10 * UNIT)
     meta, file = mounted.meta, await mounted.open(b"f")
     meta.leader.tables.reservations.reserve(meta.other, meta.path(b"f"), 10 * UNIT, 0)
@@ -236,8 +237,10 @@ async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None
     assert (renewed.granted_bytes, mounted.reserved) == (0, 10 * UNIT)
 
 
-async def test_an_unanswered_renewal_ends_with_its_stream() -> None:
-    """The next stream sent it again beside its own, so the mount took twice its quota from the renewals of others."""
+async def test_an_unanswered_renewal_is_not_resent_on_the_next_stream() -> None:
+    """Regression: the next stream sent both the old and a new renewal, so the mount reserved twice, at other
+    mounts' expense.
+    """
     mounted = Mounted(64 << 20)
     meta, file = mounted.meta, await mounted.open(b"f")
     await mounted.write(file, 0, UNIT)
@@ -251,7 +254,7 @@ async def test_an_unanswered_renewal_ends_with_its_stream() -> None:
 
 
 async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None:
-    """The report overtook them, and ended the grace period. Other mounts then took the quota."""
+    """Regression: the report overtook the renewals and ended the grace period. Other mounts then took the quota."""
     meta = LocalMeta(leases=True)
     meta.holding = True
     with mock.patch.object(meta, "send_frame") as send_frame:
@@ -263,8 +266,8 @@ async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None
         send_frame.assert_called_once_with(pb.ClientFrame(returned_all=True))
 
 
-async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_lost() -> None:
-    """The mount went back to what the stream's first answer had said, and accepted data without quota until the next."""
+async def test_a_limit_set_after_the_attach_still_applies_while_disconnected() -> None:
+    """Regression: the mount reverted to the setting from its attach, and accepted data without quota until it reconnected."""
     mounted = Mounted(UNIT)
     mounted.meta.attachment = replace(mounted.meta.attachment, limited=False)
     mounted.reservation.limits_changed(True)
@@ -274,7 +277,7 @@ async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_l
     assert not mounted.reservation.limited
 
 
-async def test_limits_may_come_and_go() -> None:
+async def test_removing_and_setting_a_limit_take_effect_on_a_running_mount() -> None:
     mounted = Mounted(UNIT)
     mounted.limit(0)
     mounted.meta.leader.tables.reservations.no_account_limits_bytes(mounted.meta.volume)
@@ -290,29 +293,29 @@ async def test_limits_may_come_and_go() -> None:
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "commit", "refused"]), st.integers(1, 3 * UNIT)), max_size=30))
-def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) -> None:
-    """A file that grows at its end: what is held for it is always what its dirty bytes will cost, whatever was committed."""
+def test_a_file_reservation_equals_the_cost_of_its_dirty_data(steps: list[tuple[str, int]]) -> None:
+    """This holds for an appended file after any sequence of writes, commits and refused commits."""
     reservation = QuotaReservation(SimpleNamespace(attachment=Attachment(limited=True)))
     pool = Pool(1)
     pool.idle = 1 << 40
-    cover = reservation._covers[5] = FileReservation(pool, 0)
+    file_reservation = reservation._shares[5] = FileReservation(pool, 0)
     stored = dirty = 0
     for step, size in steps:
         if step == "write":
-            assert reservation._draw(cover, size)
+            assert reservation._draw(file_reservation, size)
             dirty += size
         else:
             part = min(size, dirty)
-            number, left = reservation.leaves(5, part)
+            pool_number, reserved_bytes = reservation.charge_commit(5, part)
             if step == "commit":
-                assert left == units(stored + part) - units(stored)
+                assert reserved_bytes == units(stored + part) - units(stored)
                 stored, dirty = stored + part, dirty - part
             else:
-                reservation.came_back(5, part, number, left)
-        assert cover.held == units(stored + dirty) - units(stored)
+                reservation.refund_commit(5, part, pool_number, reserved_bytes)
+        assert file_reservation.held == units(stored + dirty) - units(stored)
 
 
-async def test_a_commit_takes_its_reservation_along_and_brings_it_back_when_refused() -> None:
+async def test_a_commit_consumes_its_reservation_unless_it_is_refused() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 3 * UNIT)
@@ -329,6 +332,6 @@ async def test_a_commit_takes_its_reservation_along_and_brings_it_back_when_refu
     assert (await commit()).reserved_bytes == 2 * UNIT
     refused, accepted = mounted.meta.asked("commit_slices")
     assert (refused.pool, refused.reserved_bytes) == (accepted.pool, accepted.reserved_bytes)
-    assert (await commit()).reserved_bytes == UNIT  # the rest, and something that was there before
+    assert (await commit()).reserved_bytes == UNIT  # only one reserved unit is left
     last = await commit()
     assert (last.pool, last.reserved_bytes) == (0, 0)

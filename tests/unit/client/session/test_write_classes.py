@@ -37,8 +37,8 @@ COLD, WARM = "STANDARD_IA", "STANDARD"
 
 
 @dataclass
-class Place:
-    """The volume has the directory a/b."""
+class Site:
+    """A server and a fake S3 store, with a volume that contains the directory a/b."""
 
     s3: StrictS3
     served: Harness
@@ -56,12 +56,12 @@ class Place:
         return list(self.s3.bucket.classes().values())
 
     async def recorded(self, volume: AsyncVolume, path: str) -> list[str]:
-        wanted = pb.ReadSlices(ino=(await volume.stat(path)).st_ino, chunks=1, owners=True)
-        return list((await volume.run(lambda client: client.meta.read(pb.Request(read_slices=wanted)))).classes.values())
+        request = pb.ReadSlices(ino=(await volume.stat(path)).st_ino, chunks=1, owners=True)
+        return list((await volume.run(lambda client: client.meta.read(pb.Request(read_slices=request)))).classes.values())
 
 
 @pytest.fixture
-async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Place]:
+async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     async with AsyncExitStack() as stack:
@@ -69,17 +69,17 @@ async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
         served = await stack.enter_async_context(serving(tmp_path, volume=False, buckets=BucketKeys()))
         admin = stack.enter_context(closing(AdminClient(served.admin, insecure=True)))
         data_access = getattr(request, "param", "direct")
-        made = await served.make_volume(uid=os.geteuid(), store=place(s3), block_bytes=BLOCK, data_access=data_access)
-        await asyncio.to_thread(take_ownership_at, admin, made)
-        found = Place(s3, served, admin, stack)
-        await (await found.client()).makedirs("a/b")
-        yield found
+        volume = await served.make_volume(uid=os.geteuid(), store=place(s3), block_bytes=BLOCK, data_access=data_access)
+        await asyncio.to_thread(take_ownership_at, admin, volume)
+        new_site = Site(s3, served, admin, stack)
+        await (await new_site.client()).makedirs("a/b")
+        yield new_site
         assert all("/chunks/" in key for key, name in s3.bucket.classes("").items() if name != WARM)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("site", "leases"), [("direct", True), ("presigned", False)], indirect=["site"])
-async def test_a_running_client_of_a_subdirectory_follows_the_policy_above_it(site: Place, leases: bool) -> None:
+async def test_a_running_client_of_a_subdirectory_follows_the_policy_above_it(site: Site, leases: bool) -> None:
     volume = await site.client("/a/b", leases=leases)
     await site.policy(b"a", f"write={COLD}")
     await volume.makedirs("new/deep")
@@ -91,7 +91,7 @@ async def test_a_running_client_of_a_subdirectory_follows_the_policy_above_it(si
     assert await (await site.client()).read_bytes("a/b/new/deep/file") == DATA
 
 
-async def test_the_nearest_policy_applies_also_to_unnamed_files(site: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_nearest_policy_applies_also_to_unnamed_files(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_classes, "FRESH_S", 0)
     with pytest.raises(ClientError, match="could not be read"):
         await site.policy(b"a", "write=GLACIER")
@@ -108,19 +108,21 @@ async def test_the_nearest_policy_applies_also_to_unnamed_files(site: Place, mon
 
 
 @pytest.mark.full
-async def test_a_client_asks_once_and_only_with_such_a_policy(site: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[object] = []
+async def test_a_client_fetches_the_write_class_once_and_only_if_a_policy_sets_one(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queried_directories: list[object] = []
     monkeypatch.setattr(write_classes, "FRESH_S", 3600)
-    monkeypatch.setattr(new_data, "class_below", lambda _, directory: asked.append(directory) or "")
+    monkeypatch.setattr(new_data, "class_below", lambda _, directory: queried_directories.append(directory) or "")
     volume = await site.client()
     for text, count in (("exempt", 0), (f"write={COLD}", 1)):
         await site.policy(b"a", text)
         await asyncio.gather(*[volume.write_bytes(f"a/{count}{name}", DATA) for name in "xyz"])
-        assert len(asked) == count
+        assert len(queried_directories) == count
 
 
 @pytest.mark.parametrize("site", ["direct", "presigned"], indirect=True)
-async def test_a_class_that_the_store_refuses_loses_no_data(site: Place, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_class_that_the_store_refuses_loses_no_data(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     site.s3.fault = lambda call: "x-amz-storage-class" in call.fields and call.refuse(400, "InvalidStorageClass")
     await site.policy(b"a", f"write={COLD}")
     volume = await site.client()
@@ -131,7 +133,7 @@ async def test_a_class_that_the_store_refuses_loses_no_data(site: Place, caplog:
 
 
 @pytest.mark.full
-async def test_compaction_leaves_other_classes_alone_and_says_so(site: Place) -> None:
+async def test_compaction_skips_and_reports_data_in_other_storage_classes(site: Site) -> None:
     await site.policy(b"a", f"write={COLD}")
     volume = await site.client()
     for path, size in (("a/long", 2 * BLOCK), ("a/like-a-pack", BLOCK), ("outside", 2 * BLOCK)):
@@ -141,7 +143,7 @@ async def test_compaction_leaves_other_classes_alone_and_says_so(site: Place) ->
     assert (report.compacted, report.other_class_bytes, report.failed) == (1, 20_000, 0)
 
 
-def test_a_crowded_chunk_gets_room_without_its_archived_extents() -> None:
+def test_compaction_of_a_fragmented_chunk_skips_archived_extents() -> None:
     extents = [SliceExtent(10 * at, 10, at + 1 if at % 100 else 1, 0, 10, False) for at in range(2000)]
     plan = compaction.relief(extents, compaction.EXTENTS_MAX, {1})
     assert plan is not None
@@ -150,7 +152,7 @@ def test_a_crowded_chunk_gets_room_without_its_archived_extents() -> None:
 
 @pytest.mark.full
 async def test_the_api_explains_an_archived_file_and_logs_it_once(
-    site: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("keelfs.client.data.archived_reads._WARN_EVERY_S", 3600)
     await (await site.client()).write_bytes("a/file", DATA)

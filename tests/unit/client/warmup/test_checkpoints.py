@@ -1,4 +1,4 @@
-"""Large writes: blocks are uploaded side by side, and an interrupted upload goes on where it was."""
+"""Large writes: blocks are uploaded in parallel, and an interrupted upload resumes where it stopped."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
 DATA = memoryview(os.urandom(20 * BLOCK))
 
 
-async def encoded(threads: ManualThreads, count: int) -> None:
-    """Encode so many blocks. Their uploads are the next jobs."""
+async def encode_blocks(threads: ManualThreads, count: int) -> None:
+    """Run the jobs that encode `count` blocks, and wait until their uploads are queued."""
     await until(lambda: len(threads.jobs) == count)
     for _ in range(count):
         threads.step()
     await until(lambda: len(threads.jobs) == count)
 
 
-async def test_the_blocks_of_several_writers_are_uploaded_at_once() -> None:
+async def test_the_blocks_of_several_writers_are_uploaded_concurrently() -> None:
     barrier = threading.Barrier(16, timeout=DEADLINE_S)
 
     class Store(MemoryStore):
@@ -51,7 +51,7 @@ async def test_after_an_outage_no_stored_block_is_sent_again(failures: int) -> N
     data = StoreDataPath(store, service, SETTINGS, clock=ManualClock(), threads=threads)
     file = data.file(service.attr())
     file.write(0, DATA, False)
-    await encoded(threads, 20)
+    await encode_blocks(threads, 20)
     for _ in range(15):
         threads.step()
     assert store.puts == 15
@@ -65,22 +65,22 @@ async def test_after_an_outage_no_stored_block_is_sent_again(failures: int) -> N
     assert await read(file, 0, len(DATA), threads) == DATA
 
 
-async def test_a_dead_mount_leaves_the_start_of_a_file_that_was_never_synced() -> None:
+async def test_a_crashed_mount_leaves_a_valid_prefix_of_an_unsynced_file() -> None:
     service, store, threads, clock = LocalSlices(), MemoryStore(), ManualThreads(), ManualClock()
     file = StoreDataPath(store, service, SETTINGS, clock=clock, threads=threads).file(service.attr())
     file.write(0, DATA[: 12 * BLOCK], False)
     clock.advance(SETTINGS.flush_after_s + 1)
-    await encoded(threads, 12)
+    await encode_blocks(threads, 12)
     while threads.jobs:
         threads.step()
     await until(lambda: service.commits)
     file.write(12 * BLOCK, DATA[12 * BLOCK :], False)
-    await encoded(threads, 8)
+    await encode_blocks(threads, 8)
     threads.step(7)  # the last block overtakes the others, and the mount dies
     threads = ManualThreads()
-    again = StoreDataPath(store, service, SETTINGS, clock=ManualClock(), threads=threads).file(service.attr())
-    assert again.size == 12 * BLOCK
-    again.write(again.size, DATA[again.size :], False)
-    await pump(again.flush(), threads)
+    reopened = StoreDataPath(store, service, SETTINGS, clock=ManualClock(), threads=threads).file(service.attr())
+    assert reopened.size == 12 * BLOCK
+    reopened.write(reopened.size, DATA[reopened.size :], False)
+    await pump(reopened.flush(), threads)
     assert store.puts == 21
-    assert await read(again, 0, len(DATA), threads) == DATA
+    assert await read(reopened, 0, len(DATA), threads) == DATA

@@ -1,4 +1,4 @@
-"""Pins and learned prefetch, without processes."""
+"""Cache pins and learned prefetch, tested in one process."""
 
 from __future__ import annotations
 
@@ -91,8 +91,8 @@ class World:
 
     async def write(self, contents: dict[int, bytes]) -> None:
         data = StoreDataPath(self.store, self.service, SETTINGS)
-        for ino, one in contents.items():
-            assert data.file(self.service.attr(ino)).write(0, memoryview(one), False) is None
+        for ino, content in contents.items():
+            assert data.file(self.service.attr(ino)).write(0, memoryview(content), False) is None
         assert not await data.close()
 
     def whole_gets(self) -> list[str]:
@@ -102,16 +102,16 @@ class World:
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     monkeypatch.setattr(learning, "SAMPLE_BYTES_MAX", BLOCK)
-    made = World(tmp_path)
-    yield made
-    for mount in made.mounts:
+    new_world = World(tmp_path)
+    yield new_world
+    for mount in new_world.mounts:
         await mount.close()
 
 
 # pins
 
 
-async def test_a_pin_binds_other_mounts_of_the_cache(world: World) -> None:
+async def test_a_pin_prevents_eviction_by_other_mounts_that_share_the_cache(world: World) -> None:
     await world.write({INO: bytes(2 * BLOCK), INO + 1: bytes(8 * BLOCK)})
     await world.mount(5 * BLOCK).warmer.act(CacheAction.PIN, INO, 0)
     other = world.mount(5 * BLOCK)
@@ -121,7 +121,7 @@ async def test_a_pin_binds_other_mounts_of_the_cache(world: World) -> None:
     assert await other.cached() == 2 * BLOCK
 
 
-async def test_a_shared_block_stays_until_its_last_pin_goes(world: World) -> None:
+async def test_a_shared_block_stays_cached_until_its_last_pin_is_removed(world: World) -> None:
     await world.write({INO: bytes(BLOCK)})
     await world.service.meta.change(pb.Request(copy_range=pb.CopyRange(ino=INO, ino2=INO + 1, length=BLOCK)))
     warmer = world.mount().warmer
@@ -130,7 +130,7 @@ async def test_a_shared_block_stays_until_its_last_pin_goes(world: World) -> Non
     assert [(await warmer.act(CacheAction.EVICT, ino, 0)).cached for ino in (INO, INO + 1)] == [BLOCK, 0]
 
 
-async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -> None:
+async def test_pins_of_removed_and_overwritten_data_are_reclaimed(world: World) -> None:
     await world.write(dict.fromkeys(range(INO, INO + 3), bytes(BLOCK)) | {INO + 3: bytes(2 * BLOCK)})
     mount = world.mount(4 * BLOCK)
     for ino in range(INO, INO + 3):
@@ -140,14 +140,15 @@ async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -
     assert caught.value.errno == requests.TOO_MANY_PINS
     await world.write({INO: os.urandom(BLOCK)})
     await world.service.meta.change(pb.Request(unlink=pb.Unlink(parent=ROOT, name=b"1")))
-    await world.mount(root=ROOT + 100).warmer.sweep()  # a mount of another directory cannot judge them
+    # A mount of another directory cannot tell whether the pins are stale.
+    await world.mount(root=ROOT + 100).warmer.sweep()
     assert len(list((world.directory / "pins").rglob(f"{ROOT}_*_0"))) == 3
     assert (await mount.warmer.act(CacheAction.PIN, INO + 3, 0)).pinned == 2 * BLOCK
     assert await mount.cached(INO + 2) == BLOCK
 
 
 @pytest.mark.parametrize("code", [requests.NO_SPACE, requests.STORE_AWAY, errno.EIO])
-async def test_a_warm_up_says_why_it_fails(world: World, code: int) -> None:
+async def test_a_failed_warm_up_reports_the_cause(world: World, code: int) -> None:
     await world.write({INO: bytes(BLOCK)})
     if code == requests.STORE_AWAY:
         world.store.fail_gets = [ObjectStoreError("away", transient=True)] * 10_000
@@ -172,7 +173,9 @@ async def test_pins_are_spread_over_the_disks(world: World) -> None:
 
 
 @pytest.mark.parametrize("action", [CacheAction.FETCH, CacheAction.PIN, CacheAction.EVICT])
-async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: pytest.MonkeyPatch, action: CacheAction) -> None:
+async def test_a_warm_up_reports_a_cache_disk_that_is_out_of_service(
+    world: World, monkeypatch: pytest.MonkeyPatch, action: CacheAction
+) -> None:
     await world.write({INO: bytes(BLOCK)})
     monkeypatch.setattr(CacheDisk, "prepare", mock.Mock(side_effect=OSError(errno.EIO, "broken")))
     monkeypatch.setattr(CacheDisk, "probe", lambda _: False)
@@ -206,7 +209,7 @@ async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: py
 
 
 @pytest.mark.parametrize("rest", [b"", b"fetch", b"fetch.1", b"fetch.-8388608", b"burn.0", b"fetch." + b"0" * 19])
-def test_a_malformed_request_is_no_attribute(rest: bytes) -> None:
+def test_a_malformed_cache_request_xattr_fails_with_enodata(rest: bytes) -> None:
     with pytest.raises(FsError) as caught:
         requests.parse(requests.PREFIX + rest)
     assert caught.value.errno == errno.ENODATA
@@ -216,12 +219,12 @@ def test_a_malformed_request_is_no_attribute(rest: bytes) -> None:
 
 
 def _zip(name: str) -> bytes:
-    with zipfile.ZipFile(made := io.BytesIO(), "w") as archive:
+    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
         archive.writestr(name, b"x")
-    return made.getvalue()
+    return buffer.getvalue()
 
 
-def test_models_are_known_by_their_first_bytes() -> None:
+def test_model_files_are_recognized_by_their_first_bytes() -> None:
     old_torch = b"\x80\x02\x8a\x0a" + 0x1950A86A20F9469CFC6C.to_bytes(10, "little") + b"."
     assert all(map(is_model, (MODEL[:512], b"GGUF\3\0\0\0", _zip("model/data.pkl"), old_torch, b"\x89HDF\r\n\x1a\n")))
     assert not any(map(is_model, (b"", bytes(512), _zip("photos/1.jpg"), b'{"json": 1}', b"SQLite format 3\0")))
@@ -244,7 +247,9 @@ async def test_scattered_reads_of_a_model_load_all_of_it_once(world: World) -> N
     [(bytes(len(MODEL)), SCATTERED, 100), (MODEL, SCATTERED[:2], 100), (MODEL, SCATTERED, 12)],
     ids=["no model", "two blocks", "too large"],
 )
-async def test_other_reads_load_nothing(world: World, contents: bytes, offsets: tuple[int, ...], limit: int) -> None:
+async def test_model_prefetch_skips_non_models_few_reads_and_oversized_files(
+    world: World, contents: bytes, offsets: tuple[int, ...], limit: int
+) -> None:
     await world.write({INO: contents})
     mount = world.mount(limit * BLOCK)
     await mount.read(INO, *offsets)
@@ -252,7 +257,7 @@ async def test_other_reads_load_nothing(world: World, contents: bytes, offsets: 
     assert world.whole_gets() == []
 
 
-async def test_a_paused_prefetch_goes_on_at_the_next_miss(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_paused_prefetch_resumes_at_the_next_miss(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(models, "AHEAD_BYTES", 7 * BLOCK)
     await world.write({INO: MODEL})
     mount = world.mount()
@@ -263,7 +268,7 @@ async def test_a_paused_prefetch_goes_on_at_the_next_miss(world: World, monkeypa
     assert await mount.cached() == len(MODEL)
 
 
-async def test_the_last_close_ends_the_prefetch(world: World) -> None:
+async def test_the_last_close_cancels_the_prefetch(world: World) -> None:
     await world.write({INO: MODEL})
     mount = world.mount()
     for offset in SCATTERED:
@@ -287,7 +292,9 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
 
 
 @pytest.mark.parametrize(("reads", "is_shared", "loads"), [(200, False, False), (300, False, True), (50, True, True)])
-async def test_a_shuffled_reader_earns_its_prefetch_unless_a_group_shares_it(reads: int, is_shared: bool, loads: bool) -> None:
+async def test_shuffled_reads_start_a_prefetch_after_many_misses_or_sooner_in_a_group(
+    reads: int, is_shared: bool, loads: bool
+) -> None:
     blocks = mock.Mock(known=mock.Mock(return_value=[]), fetch_maps=mock.AsyncMock())
     prefetch = SamplePrefetch(mock.Mock(), blocks, mock.Mock(is_shared=is_shared, capacity_bytes=1 << 40), ManualClock(), 0)
     with mock.patch.object(prefetch, "_sizes", return_value=[(ino, 100_000) for ino in range(1600)]):
@@ -298,18 +305,20 @@ async def test_a_shuffled_reader_earns_its_prefetch_unless_a_group_shares_it(rea
 
 
 @pytest.mark.parametrize(
-    ("missed", "at_once", "loads"),
+    ("missed", "burst_size", "loads"),
     [(range(0, 2000, 40), 1, True), (range(1500), 500, True), (random.Random(0).sample(range(20_000), 500), 1, False)],
     ids=["one miss for each pack", "bursts", "shuffled"],
 )
-async def test_a_reader_in_order_soon_earns_a_long_listing(missed: Sequence[int], at_once: int, loads: bool) -> None:
+async def test_only_in_order_reads_soon_start_a_prefetch_in_a_large_directory(
+    missed: Sequence[int], burst_size: int, loads: bool
+) -> None:
     blocks = mock.Mock(known=lambda _: [], fetch_maps=mock.AsyncMock())
     prefetch = SamplePrefetch(mock.Mock(), blocks, mock.Mock(capacity_bytes=1 << 40), ManualClock(), 0)
     sizes = [(ino, 100_000) for ino in range(20_000)]
-    with mock.patch.object(prefetch, "_sizes", side_effect=lambda _, most: sizes if most >= len(sizes) else None):
+    with mock.patch.object(prefetch, "_sizes", side_effect=lambda _, limit: sizes if limit >= len(sizes) else None):
         for count, ino in enumerate(missed, 1):
             prefetch.missed(ROOT, ino, 100_000)
-            if not count % at_once:
+            if not count % burst_size:
                 await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
     assert blocks.fetch_maps.called == loads
 
@@ -337,11 +346,11 @@ def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
     assert len(loaded) == len(set(loaded))
 
 
-def test_beyond_the_cache_only_a_reader_in_order_is_served() -> None:
+def test_a_data_set_larger_than_the_cache_is_prefetched_only_for_in_order_reads() -> None:
     assert _misses(_survey(50_000), random.Random(0).sample(range(50_000), 5000), any_order=False) == (5000, [])
     assert _misses(_survey(50_000), list(range(20_000, 50_000)), any_order=False)[0] < 40
 
 
-def test_threads_that_miss_only_the_first_files_of_each_pack_are_in_order() -> None:
+def test_slightly_reordered_misses_at_the_start_of_each_pack_count_as_in_order() -> None:
     order = [first + file for first in range(0, 2000, 400) for file in (2, 0, 1)]
     assert _misses(_survey(50_000), order, any_order=False)[1]

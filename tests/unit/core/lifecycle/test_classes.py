@@ -1,4 +1,4 @@
-"""The classes of a store, and their prices."""
+"""The storage classes of an object store, and their prices."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ def classes(store: str, **prices: float) -> StoreClasses:
     return StoreClasses.of(json.dumps({"store": store, "prices": prices}))
 
 
-def test_the_core_and_the_clients_have_the_same_facts() -> None:
+def test_the_core_and_the_cloud_clients_agree_on_storage_classes() -> None:
     for scheme, cloud in CLOUDS.items():
-        found = classes(f"{scheme}://bucket")
-        assert found.default.name == cloud.standard_class
-        assert max(one.minimum_bytes for one in found.known.values()) <= CLASS_BYTES_MIN
+        store_classes = classes(f"{scheme}://bucket")
+        assert store_classes.default.name == cloud.standard_class
+        assert max(storage_class.minimum_bytes for storage_class in store_classes.known.values()) <= CLASS_BYTES_MIN
 
 
 def test_a_price_replaces_the_built_in_one_or_declares_a_class() -> None:
-    found = classes("s3://bucket?storage_class=STANDARD_IA", STANDARD_IA=8, DISKS=1)
-    assert found.named("").monthly_cost(1) == 1 / 1024  # as for 128 KiB
-    assert not found.objection("DISKS", for_new_data=True)
-    assert "--price TAPES=" in found.objection("TAPES")
-    assert not found.objection("GLACIER")
-    assert "move=GLACIER" in found.objection("GLACIER", for_new_data=True)
+    store_classes = classes("s3://bucket?storage_class=STANDARD_IA", STANDARD_IA=8, DISKS=1)
+    assert store_classes.named("").monthly_cost(1) == 1 / 1024  # as for 128 KiB
+    assert not store_classes.objection("DISKS", for_new_data=True)
+    assert "--price TAPES=" in store_classes.objection("TAPES")
+    assert not store_classes.objection("GLACIER")
+    assert "move=GLACIER" in store_classes.objection("GLACIER", for_new_data=True)
     assert "is a directory" in classes("file:///objects", DISKS=1).objection("DISKS")
 
 
-def test_a_class_in_the_wrong_case_gets_its_spelling_and_no_advice_to_declare_it() -> None:
+def test_a_class_name_in_the_wrong_case_gets_a_spelling_hint() -> None:
     assert classes("s3://bucket").objection("glacier_ir").endswith("; write GLACIER_IR")
 
 

@@ -26,7 +26,7 @@ def world() -> AgingWorld:
     return AgingWorld()
 
 
-def test_old_files_are_due_but_not_their_directories_or_those_of_a_nearer_policy(world: AgingWorld) -> None:
+def test_old_files_are_due_but_not_directories_or_files_under_a_nearer_policy(world: AgingWorld) -> None:
     world.make("a/", "a/old", "empty/", "own/", "own/old")
     world.txn.put(keys.xattr(world.resolve("own"), xattrs.POLICY), b"exempt")
     world.wait(2)
@@ -54,14 +54,14 @@ def test_conditions_narrow_a_rule(world: AgingWorld, condition: str, expected: s
 
 
 @pytest.mark.parametrize(("pattern", "expected"), [("[^k]*", "^ ] ["), ("[!]k]*", "^ ["), ("[[^]", "^ ["), ("[a-z]ä?", "käö")])
-def test_brackets_mean_what_they_do_in_the_shell(world: AgingWorld, pattern: str, expected: str) -> None:
+def test_brackets_in_name_patterns_match_as_in_the_shell(world: AgingWorld, pattern: str, expected: str) -> None:
     world.make("käö", "^", "]", "[")
     world.wait(31)
     assert list(world.due(f"{PURGE} name={pattern}")) == expected.split()
 
 
 @pytest.mark.parametrize("kind", [stat.S_IFSOCK, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK])
-def test_special_files_whose_use_is_invisible_go_only_with_a_superseded_directory(world: AgingWorld, kind: int) -> None:
+def test_special_files_expire_only_as_part_of_a_superseded_directory(world: AgingWorld, kind: int) -> None:
     world.make("c-1/", "c-2", "c-3")
     world.inode_of(e.MkNod(*world.place("c-1/special"), kind | 0o600, 0, 0, e.ROOT))
     world.wait(31)
@@ -70,7 +70,7 @@ def test_special_files_whose_use_is_invisible_go_only_with_a_superseded_director
     assert "c-1" in world.due(LAST_TWO)
 
 
-def test_a_tree_that_is_moved_in_gets_a_full_period(world: AgingWorld) -> None:
+def test_moving_a_tree_under_a_policy_restarts_its_age(world: AgingWorld) -> None:
     world.make("scratch/", "tree/", "tree/deep/", "tree/deep/f")
     world.wait(100)
     world.rename("tree", "scratch/tree")
@@ -81,7 +81,7 @@ def test_a_tree_that_is_moved_in_gets_a_full_period(world: AgingWorld) -> None:
     assert list(world.due(PURGE, "scratch")) == ["tree/deep/f"]
 
 
-def test_a_removal_wins_and_otherwise_the_last_move(world: AgingWorld) -> None:
+def test_a_remove_rule_takes_precedence_and_then_the_last_matching_move_rule(world: AgingWorld) -> None:
     for name in "abc":
         world.make(name)
         world.wait(11)
@@ -101,14 +101,14 @@ def test_the_newest_checkpoints_outlast_a_purge_with_all_their_shards(world: Agi
     assert list(world.due(f"{PURGE}; {LAST_TWO}")) == ["run/log", *oldest]
 
 
-def test_neither_a_neighbour_nor_a_failing_job_displaces_a_checkpoint(world: AgingWorld) -> None:
+def test_empty_checkpoints_and_those_of_other_users_displace_no_checkpoint(world: AgingWorld) -> None:
     world.make("c-1", "c-2")
     world.make("c-3", "c-4", uid=7)
     world.make("c-5/", "c-6/", "c-6/f", "c-7", size=0)
     assert not world.due(LAST_TWO)
 
 
-def test_a_second_name_of_a_checkpoint_displaces_no_other(world: AgingWorld) -> None:
+def test_a_hard_link_to_a_checkpoint_does_not_count_as_another_checkpoint(world: AgingWorld) -> None:
     world.make("c-1", "c-2", "c-3")
     world.inode_of(e.Link(world.resolve("c-3"), *world.place("c-latest"), e.ROOT))
     assert list(world.due(LAST_TWO)) == ["c-1"]
@@ -143,7 +143,7 @@ def test_the_last_checkpoint_stays_if_the_clock_was_behind(world: AgingWorld) ->
     assert list(world.due(LAST_TWO)) == ["c-1"]
 
 
-def test_the_last_checkpoint_stays_if_it_was_moved_here_first(world: AgingWorld) -> None:
+def test_the_last_checkpoint_stays_if_checkpoints_were_moved_out_of_order(world: AgingWorld) -> None:
     world.make("to/", "c-1", "c-2", "c-3", "c-4")
     for step in "4123":
         world.rename(f"c-{step}", f"to/c-{step}")
@@ -168,11 +168,11 @@ def test_a_wrong_clock_makes_no_file_old(world: AgingWorld, days: int, is_correc
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(-99, 99)), min_size=clock.STEPS_MAX + 9, max_size=60))
-def test_no_recent_stamp_is_below_the_cutoff_after_any_number_of_steps(steps: list[tuple[int, int]]) -> None:
+def test_no_recent_timestamp_is_below_the_cutoff_after_many_clock_steps(steps: list[tuple[int, int]]) -> None:
     txn, now, stamps = DictTxn(), 1000, []
     txn.put(keys.ledger(1), b"")
-    for passed, ahead in steps:
-        now += passed
+    for elapsed, ahead in steps:
+        now += elapsed
         stamps.append((now, now + ahead))
         clock.note(txn, 1, now * DAY_NS, (now + ahead) * DAY_NS)
     for age in range(0, 300, 10):
@@ -217,7 +217,7 @@ def test_a_damaged_record_of_the_clock_delays_expiry_by_one_period(world: AgingW
         "exempt; remove keep=1",
     ],
 )
-def test_a_doubtful_policy_is_refused(text: str) -> None:
+def test_an_invalid_or_ambiguous_policy_is_refused(text: str) -> None:
     with pytest.raises(FsError):
         rules.parse(text)
 

@@ -30,7 +30,7 @@ PURGE, KEEP = "remove unused=30d", "remove name=c* keep=1"
 
 
 class Scratch(AgingWorld):
-    """The old file s/d/f, below a policy on s."""
+    """A world with the old file s/d/f, and a policy on s."""
 
     def __init__(self) -> None:
         super().__init__('{"trash_days": 1}')
@@ -47,7 +47,11 @@ class Scratch(AgingWorld):
     def proposals(self) -> list[e.Expire]:
         policy = rules.of(self.txn, self.at("s"))
         assert policy is not None
-        return [expire.proposal(policy, one) for one in due.due(self.txn, self.at("s"), policy, self.cutoffs()) if one]
+        return [
+            expire.proposal(policy, candidate)
+            for candidate in due.due(self.txn, self.at("s"), policy, self.cutoffs())
+            if candidate
+        ]
 
     def errnos(self, *ops: e.Op) -> list[int]:
         """Apply the operations in one entry."""
@@ -70,7 +74,7 @@ def test_an_expired_file_goes_to_the_trash_and_stays_in_snapshots(world: Scratch
     assert reads.at_path(WithSnapshots(world.txn), world.root, b".snapshots/v/s/d/f").size == 1
 
 
-def test_all_names_of_a_file_expire_in_one_pass_and_one_outside_stays(world: Scratch) -> None:
+def test_hard_links_under_a_policy_expire_in_one_pass_and_others_stay(world: Scratch) -> None:
     for path in ("s/g", "home/h"):
         world.inode_of(e.Link(world.resolve("s/d/f"), *world.place(path), ROOT))
     world.wait(31)
@@ -110,7 +114,7 @@ CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_after_the_walk_saves_the_file(world: Scratch, change: str) -> None:
+def test_a_change_after_the_policy_walk_cancels_the_expiry(world: Scratch, change: str) -> None:
     assert world.errnos(CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE]
 
 
@@ -153,7 +157,7 @@ OBSTACLES: dict[str, tuple[Callable[[Scratch], e.Op], int]] = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_an_obstacle_to_any_part_keeps_the_whole_checkpoint(world: Scratch, obstacle: str) -> None:
+def test_a_checkpoint_is_kept_whole_if_any_part_cannot_be_removed(world: Scratch, obstacle: str) -> None:
     world.errnos(*world.proposals())
     world.make(*CHECKPOINTS, uid=7)
     world.make("home/private/", "home/private/thesis", "s/c1/note", uid=8)
@@ -173,14 +177,14 @@ def test_an_obstacle_to_any_part_keeps_the_whole_checkpoint(world: Scratch, obst
 
 @pytest.mark.parametrize("path", ["s/d", "s/d/f"])
 @pytest.mark.parametrize("flag", [IMMUTABLE, APPEND])
-def test_protected_files_stay(world: Scratch, path: str, flag: int) -> None:
+def test_immutable_and_append_only_flags_prevent_expiry(world: Scratch, path: str, flag: int) -> None:
     world.inode_of(e.SetFlags(world.resolve(path), flag, ROOT))
     world.wait(31)
     assert world.errnos(*world.proposals()) == [errno.EPERM]
 
 
 @pytest.mark.parametrize("kind", [e.QUOTA_DIRECTORY, e.QUOTA_USER])
-def test_a_purge_beyond_the_budget_waits_for_the_trash(world: Scratch, kind: int) -> None:
+def test_expiry_beyond_the_trash_budget_waits_until_the_trash_has_room(world: Scratch, kind: int) -> None:
     world.make("s/g")
     world.make("s/huge", size=1 << 20)
     limits = Limits(1 << 30, 0, 0, 0, 0, 4096, 0)
@@ -198,7 +202,7 @@ def test_nothing_expires_without_a_trash(world: Scratch) -> None:
     assert world.errnos(off, another, *world.proposals()) == [0, errno.EINVAL, errno.ENOTSUP]
 
 
-def test_requests_read_a_policy_but_neither_list_nor_change_nor_clone_it(world: Scratch) -> None:
+def test_the_policy_xattr_is_readable_but_not_listed_writable_or_cloned(world: Scratch) -> None:
     top = world.resolve("s")
     assert (reads.getxattr(world.txn, top, POLICY), reads.listxattr(world.txn, top)) == (PURGE.encode(), [])
     assert not StagedClone(world, top, world.root, b"copy").run().errno
@@ -220,7 +224,7 @@ def test_a_loaded_volume_keeps_its_policies_and_its_files_count_as_new(world: Sc
     assert world.errnos(*world.proposals()) == [0]
 
 
-def test_a_move_to_a_raft_group_whose_clock_was_always_ahead_expires_nothing_more(world: Scratch) -> None:
+def test_moving_a_volume_to_a_group_whose_clock_is_ahead_expires_no_new_file(world: Scratch) -> None:
     world.make("s/new")
     for key, value in move_keys.changes(
         world.txn, reads.volume(world.txn, world.volume), keys.volume(world.volume), 99 * DAY_NS
@@ -236,8 +240,8 @@ def test_clones_of_old_files_count_as_new(world: Scratch) -> None:
     assert list(world.due(PURGE, "s")) == ["d/f"]
 
 
-@pytest.mark.parametrize(("damage", "left"), [("listing", PURGE), ("stray", PURGE), ("lost", "exempt"), ("text", "exempt")])
-def test_fsck_repairs_policies(world: Scratch, damage: str, left: str) -> None:
+@pytest.mark.parametrize(("damage", "expected"), [("listing", PURGE), ("stray", PURGE), ("lost", "exempt"), ("text", "exempt")])
+def test_fsck_repairs_policies(world: Scratch, damage: str, expected: str) -> None:
     top = world.resolve("s")
     key, value = {
         "listing": (keys.policy(world.volume, top), None),
@@ -247,7 +251,7 @@ def test_fsck_repairs_policies(world: Scratch, damage: str, left: str) -> None:
     }[damage]
     world.txn.delete(key) if value is None else world.txn.put(key, value)
     planned = plan(world.txn)
-    assert 61 in {one.number for one in planned.found}
+    assert 61 in {violation.number for violation in planned.found}
     for change in planned.changes:
         world.txn.delete(change.key) if change.new is None else world.txn.put(change.key, change.new)
-    assert (invariants.check(world.txn), reads.getxattr(world.txn, top, POLICY)) == ([], left.encode())
+    assert (invariants.check(world.txn), reads.getxattr(world.txn, top, POLICY)) == ([], expected.encode())

@@ -1,4 +1,4 @@
-"""Which slices a pass moves, and the state's records of their classes."""
+"""Which slices a policy pass moves to another storage class, and how the state records their classes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COOL = "move=STANDARD_IA unmodified=10d"
 
 
 class Scene(AgingWorld):
-    """`f` has the slice `slice`, and is 11 days old."""
+    """A world with the file `f`, which is 11 days old. `slice` is the number of its only slice."""
 
     def __init__(self, size: int = MIB) -> None:
         super().__init__('{"store": "s3://bucket"}')
@@ -54,7 +54,7 @@ class Scene(AgingWorld):
         return plan
 
     def outcomes(self, text: str = COOL) -> set[str]:
-        """The classes to which slices would move, and why others would not."""
+        """Return the target classes of the slices that would move, and the reasons why the others would not."""
         plan = self.plan(text, tally := MoveTally())
         return {plan.objection(move) or move.target.name for move in plan.moves.values()} | set(tally.left_bytes)
 
@@ -69,7 +69,7 @@ def test_a_shared_slice_waits_for_all_its_files_and_takes_the_warmest_class() ->
     assert scene.outcomes(f"{COOL}; move=GLACIER unmodified=20d") == {"STANDARD_IA"}
 
 
-def test_all_names_of_a_file_must_be_due() -> None:
+def test_a_slice_moves_only_if_all_hard_links_of_its_file_are_due() -> None:
     scene = Scene()
     for name in "gh":
         scene.inode_of(e.Link(scene.resolve("f"), *scene.place(name), ROOT))
@@ -78,7 +78,7 @@ def test_all_names_of_a_file_must_be_due() -> None:
     assert scene.outcomes() == {"STANDARD_IA"}
 
 
-def test_a_clone_that_is_made_after_the_walk_keeps_the_slice() -> None:
+def test_a_clone_made_after_the_policy_walk_prevents_the_slices_move() -> None:
     plan = (scene := Scene()).plan(COOL, MoveTally())
     scene.copy("g")
     assert plan.objection(plan.moves[scene.slice]) is NotMoved.SHARED
@@ -87,8 +87,8 @@ def test_a_clone_that_is_made_after_the_walk_keeps_the_slice() -> None:
 @pytest.mark.parametrize(
     ("size", "policy", "expected"),
     [
-        (60 << 10, COOL, NotMoved.NO_SAVING),  # the minimum size
-        (100 << 10, "move=DEEP_ARCHIVE unmodified=1d", NotMoved.NO_SAVING),  # the request
+        (60 << 10, COOL, NotMoved.NO_SAVING),  # below the minimum billed size
+        (100 << 10, "move=DEEP_ARCHIVE unmodified=1d", NotMoved.NO_SAVING),  # the request costs more than the move saves
         (4 * MIB + 1, "move=DEEP_ARCHIVE unmodified=1d", "DEEP_ARCHIVE"),
         (MIB, "move=REDUCED_REDUNDANCY unmodified=1d", NotMoved.NO_SAVING),
         (MIB, "move=TAPE unmodified=1d", NotMoved.NO_CLASS),
@@ -102,11 +102,11 @@ def test_a_move_must_save_more_than_it_costs(size: int, policy: str, expected: s
     assert Scene(size).outcomes(policy) == {expected}
 
 
-@pytest.mark.parametrize(("name", "days", "why"), [("STANDARD_IA", 30, NotMoved.TOO_SOON), ("", 10, NotMoved.RECALLED)])
-def test_a_slice_stays_for_a_while_after_a_move_or_a_recall(name: str, days: int, why: NotMoved) -> None:
+@pytest.mark.parametrize(("name", "days", "reason"), [("STANDARD_IA", 30, NotMoved.TOO_SOON), ("", 10, NotMoved.RECALLED)])
+def test_a_slice_stays_for_a_while_after_a_move_or_a_recall(name: str, days: int, reason: NotMoved) -> None:
     (scene := Scene()).change(name)
     scene.wait(days - 1)
-    assert scene.outcomes("move=GLACIER unmodified=10d") == {why}
+    assert scene.outcomes("move=GLACIER unmodified=10d") == {reason}
     scene.wait(2)
     assert scene.outcomes("move=GLACIER unmodified=10d") == {"GLACIER"}
     scene.change("GLACIER")
@@ -115,26 +115,26 @@ def test_a_slice_stays_for_a_while_after_a_move_or_a_recall(name: str, days: int
     assert scene.outcomes("move=DEEP_ARCHIVE unmodified=10d") == {NotMoved.ARCHIVED}
 
 
-def test_a_full_plan_keeps_a_sample_and_every_slice_gets_its_turn() -> None:
+def test_a_full_move_plan_rotates_through_all_slices_over_several_passes() -> None:
     scene = Scene()
-    left = {scene.slice, *(scene.write(f"f{at}") for at in range(11))}
+    unplanned = {scene.slice, *(scene.write(f"f{at}") for at in range(11))}
     scene.wait(11)
     for seed in range(4):
         plan = scene.plan(COOL, tally := MoveTally(), 3, seed)
         assert tally.not_moved == {NotMoved.QUEUED: 3 * MIB, NotMoved.TOO_MANY: 9 * MIB}
-        left -= plan.moves.keys()
-    assert not left
+        unplanned -= plan.moves.keys()
+    assert not unplanned
 
 
 def test_a_recall_replaces_a_move_but_not_the_reverse() -> None:
     scene = Scene()
     assert [scene.begin(name) for name in ("GLACIER", "", "GLACIER")] == [1, 1, 0]
     scene.end("GLACIER")
-    assert [one.name for one in slice_classes.changes(scene.txn, scene.volume)] == [""]
+    assert [change.name for change in slice_classes.changes(scene.txn, scene.volume)] == [""]
     assert scene.outcomes() == {NotMoved.CHANGING}
 
 
-def test_records_go_with_the_objects_and_late_operations_leave_none() -> None:
+def test_class_records_are_deleted_with_the_objects_and_not_recreated() -> None:
     (scene := Scene()).begin("GLACIER")
     scene.make("new")
     scene.rename("new", "f")
@@ -147,14 +147,14 @@ def test_records_go_with_the_objects_and_late_operations_leave_none() -> None:
     assert not scene.records()
 
 
-def test_records_belong_to_their_volume() -> None:
+def test_class_records_are_moved_and_dropped_with_their_volume() -> None:
     (scene := Scene()).begin("GLACIER")
     assert set(scene.records()) < set(move_keys.scan(scene.txn, scene.volume))
     list(volumes.keep_only(scene.txn, ()))
     assert not scene.records()
 
 
-def test_classes_outlast_a_new_address_but_not_a_move_to_another_store() -> None:
+def test_storage_classes_survive_a_new_store_url_but_not_a_store_move() -> None:
     (scene := Scene()).change("STANDARD_IA")
     for changes in ({"store": "s3://alias"}, {"store": "s3://new", "far_store": "s3://alias"}, {"far_store": ""}):
         assert slice_classes.class_of(scene.txn, scene.slice) == "STANDARD_IA"

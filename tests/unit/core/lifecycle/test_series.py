@@ -35,7 +35,7 @@ class Job(AgingWorld):
 
     def refusals(self, policy: str = KEEP) -> list[Refusal]:
         reasons, root = list[Refusal](), reads.getattr(self.txn, self.root)
-        list(due.due(self.txn, root, rules.parse(policy), self.cutoffs(), on_refusal=lambda _, why: reasons.append(why)))
+        list(due.due(self.txn, root, rules.parse(policy), self.cutoffs(), on_refusal=lambda _, reason: reasons.append(reason)))
         return reasons
 
 
@@ -56,7 +56,7 @@ def test_a_checkpoint_that_is_saved_again_is_the_newest(job: Job, steps: str, ag
 
 
 @pytest.mark.parametrize("policy", [KEEP, f"remove unmodified=1h; {KEEP}", "remove name=ckpt-[12] keep=0 unused=1h"])
-def test_a_read_of_one_shard_delays_its_checkpoint_and_displaces_no_other(job: Job, policy: str) -> None:
+def test_reading_a_shard_delays_the_expiry_of_its_checkpoint_only(job: Job, policy: str) -> None:
     job.save(*"12345")
     job.wait(1)
     job.do(e.NoteReads((), 0, (job.resolve("ckpt-2/sub/a"),)))
@@ -67,7 +67,7 @@ def test_a_read_of_one_shard_delays_its_checkpoint_and_displaces_no_other(job: J
 
 
 @pytest.mark.parametrize(("policy", "most"), [(KEEP, 25), (f"{KEEP} unmodified=1h", 3)])
-def test_a_job_that_evaluates_each_hourly_checkpoint_keeps_what_the_guide_says(job: Job, policy: str, most: int) -> None:
+def test_hourly_checkpoints_that_are_read_are_kept_as_documented(job: Job, policy: str, most: int) -> None:
     counts = [0]
     job.waited_ns += -job.now_ns % (24 * rules.UNIT_AGE_NS)  # midnight
     for hour in range(28):
@@ -100,13 +100,13 @@ def test_the_last_finished_checkpoint_stays_while_the_next_is_written(job: Job) 
     assert list(job.due("remove name=ckpt-* keep=1")) == ["ckpt-1"]
 
 
-def test_the_highest_step_outlasts_a_copy_in_alphabetical_order(job: Job) -> None:
+def test_the_highest_step_is_kept_if_checkpoints_were_copied_alphabetically(job: Job) -> None:
     job.save(10, 6, 7, 8, 9)
     assert job.due_tomorrow() == ["ckpt-6"]
 
 
 @pytest.mark.parametrize("other", ["5.tmp", "1.tmp", "5.orbax-checkpoint-tmp-17", "best", "best-1", "other-9", "9-seed2"])
-def test_an_entry_of_another_series_does_not_count(job: Job, other: str) -> None:
+def test_an_entry_of_another_series_does_not_count_as_a_checkpoint(job: Job, other: str) -> None:
     job.save(*"1234", other)
     assert (job.due_tomorrow(), job.refusals()) == (["ckpt-1"], [])
 
@@ -120,7 +120,7 @@ def test_an_entry_of_another_series_does_not_count(job: Job, other: str) -> None
         ("run/ckpt-5/base", b"../ckpt-1/f"),
     ],
 )
-def test_a_symbolic_link_keeps_its_target(job: Job, link: str, target: bytes) -> None:
+def test_a_symlink_protects_its_target_checkpoint_from_expiry(job: Job, link: str, target: bytes) -> None:
     job.make("run/", *[f"run/ckpt-{step}/{name}" for step in "12345" for name in ("", "f")])
     job.inode_of(e.SymLink(*job.place(link), target, e.ROOT))
     assert job.due_tomorrow() == ["run/ckpt-2"]
@@ -128,7 +128,7 @@ def test_a_symbolic_link_keeps_its_target(job: Job, link: str, target: bytes) ->
     assert job.also_kept(f"{KEEP} unused=9d") == {Kept.LINKED: 1, Kept.CHANGED: 1}
 
 
-#: A pattern, and the paths of the checkpoint number #.
+#: A name pattern and the paths of one checkpoint, in which # stands for its number.
 LAYOUTS = {
     "Trainer": ("checkpoint-*", "checkpoint-#00/ checkpoint-#00/model.safetensors checkpoint-#00/trainer_state.json"),
     "Lightning": ("*.ckpt", "epoch=#-step=#00-val_loss=0.#.ckpt"),
@@ -143,7 +143,7 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_the_oldest_checkpoint_of_a_framework_goes_whole(job: Job, layout: str) -> None:
+def test_the_oldest_checkpoint_expires_whole_in_each_framework_layout(job: Job, layout: str) -> None:
     pattern, paths = LAYOUTS[layout]
     job.make(*[path.replace("#", step) for step in "1234" for path in paths.split()], "latest", "last.ckpt")
     policy, oldest = f"remove name={pattern} keep=3", paths.split()[0].replace("#", "1").rstrip("/")
@@ -151,7 +151,7 @@ def test_the_oldest_checkpoint_of_a_framework_goes_whole(job: Job, layout: str) 
 
 
 @pytest.mark.parametrize(
-    ("paths", "why"),
+    ("paths", "reason"),
     [
         ("ckpt-#.data-00000-of-00001 ckpt-#.index", Refusal.SAME_STEP),
         ("ckpt-#/ ckpt-#/f ckpt-#.json", Refusal.SAME_STEP),
@@ -161,9 +161,9 @@ def test_the_oldest_checkpoint_of_a_framework_goes_whole(job: Job, layout: str) 
         ("ckpt-0000#-of-00005", Refusal.NO_SERIES),
     ],
 )
-def test_entries_that_may_be_parts_of_a_checkpoint_are_refused(job: Job, paths: str, why: Refusal) -> None:
+def test_entries_that_may_be_parts_of_a_checkpoint_are_refused(job: Job, paths: str, reason: Refusal) -> None:
     job.make(*[path.replace("#", step) for step in "12345" for path in paths.split()])
-    assert (job.due_tomorrow(f"remove unused=1h; {KEEP}"), set(job.refusals())) == ([], {why})
+    assert (job.due_tomorrow(f"remove unused=1h; {KEEP}"), set(job.refusals())) == ([], {reason})
 
 
 def test_two_jobs_in_one_directory_can_have_a_rule_each(job: Job) -> None:
@@ -171,7 +171,7 @@ def test_two_jobs_in_one_directory_can_have_a_rule_each(job: Job) -> None:
     assert job.due_tomorrow("remove name=ckpt-a-* keep=2; remove name=ckpt-b-* keep=2") == ["ckpt-a-1", "ckpt-b-1"]
 
 
-def test_what_exceeds_a_limit_is_refused(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_checkpoints_and_series_are_not_removed(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     job.save(1, shards="abc")
     job.save(*"2345")
     monkeypatch.setattr(units, "ENTRIES_MAX", 4)

@@ -1,4 +1,4 @@
-"""The use map in the state: its days, the end of its pages, and its repair."""
+"""The use map in the state: the days that it records, and the deletion and repair of its pages."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.kit.core.aging_world import AgingWorld
 @pytest.fixture
 def world() -> AgingWorld:
     """Three old files, of which `a` and `b` were just read."""
-    made = AgingWorld()
-    made.make("a", "b", "c")
-    made.wait(40)
-    made.do(e.NoteReads((), 0, (made.resolve("a"), made.resolve("b"), 999)))
-    return made
+    aging = AgingWorld()
+    aging.make("a", "b", "c")
+    aging.wait(40)
+    aging.do(e.NoteReads((), 0, (aging.resolve("a"), aging.resolve("b"), 999)))
+    return aging
 
 
 def pages(world: AgingWorld) -> list[bytes]:
@@ -34,7 +34,7 @@ def test_a_read_counts_until_the_end_of_its_day(world: AgingWorld) -> None:
     assert list(world.due("remove unused=30d")) == ["c"]
 
 
-def test_a_page_goes_with_the_last_file_that_has_a_day(world: AgingWorld) -> None:
+def test_a_use_map_page_is_deleted_with_its_last_recorded_file(world: AgingWorld) -> None:
     for name in ("a", "b"):
         assert len(pages(world)) == 1
         ino = world.resolve(name)
@@ -43,19 +43,19 @@ def test_a_page_goes_with_the_last_file_that_has_a_day(world: AgingWorld) -> Non
     assert not pages(world)
 
 
-def test_pages_go_with_a_destroyed_volume(world: AgingWorld) -> None:
+def test_use_map_pages_are_deleted_with_their_volume(world: AgingWorld) -> None:
     while world.serve(e.DestroyVolume(world.volume, 10)).count:
         pass
     assert not pages(world)
 
 
-def test_moves_take_the_pages_and_partial_mirrors_drop_them(world: AgingWorld) -> None:
+def test_volume_moves_include_use_map_pages_and_partial_mirrors_drop_them(world: AgingWorld) -> None:
     assert pages(world)[0] in move_keys.scan(world.txn, world.volume)
     list(keep_only(world.txn, [world.volume + 1]))
     assert not list(world.txn.scan(keys.USE_PAGE))
 
 
-def test_a_damaged_page_expires_nothing_even_after_its_repair(world: AgingWorld) -> None:
+def test_a_damaged_use_map_page_expires_nothing_even_after_its_repair(world: AgingWorld) -> None:
     world.txn.put(pages(world)[0], b"\x01noise")
     with pytest.raises(CorruptState):
         world.due("remove unused=30d")

@@ -15,8 +15,8 @@ NODE, PAGE = 7, 4096
 LOW, HIGH, LATE = 10 * PAGE, 20 * PAGE, 5 * PAGE  # all beyond the real end. Each is also the pid of its reader
 
 
-async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel ignored the lower end if it got the higher one first, and that reader saw zeros."""
+async def test_the_kernel_learns_the_lowest_eof_before_any_other_read_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: if the kernel got the higher end of file first, it ignored the lower one, whose reader then saw zeros."""
     busy, pages = {LOW, HIGH}, Mock()
     monkeypatch.setattr(file_ends, "is_busy", busy.__contains__)
     monkeypatch.setattr(file_ends, "DEFER_S", 3600)
@@ -24,9 +24,9 @@ async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answere
     ends.changed(NODE, 100 * PAGE)
 
     async def verdict(offset: int) -> bool:
-        while not isinstance(found := ends.may_answer(NODE, offset, PAGE, 0, offset), bool):
-            await found
-        return found
+        while not isinstance(decision := ends.may_answer(NODE, offset, PAGE, 0, offset), bool):
+            await decision
+        return decision
 
     assert [await verdict(HIGH), await verdict(LOW)] == [False, False]  # the read-aheads
     high = asyncio.create_task(verdict(HIGH))
@@ -44,8 +44,8 @@ async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answere
     assert pages.resume.call_count == 2
 
 
-async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
+async def test_an_eof_round_stays_open_while_a_retried_read_waits_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: False)
     monkeypatch.setattr(file_ends, "DEFER_S", 3600)
     ends, pid = FileEnds(Mock()), 42
@@ -54,13 +54,13 @@ async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypa
     assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
     ends.begin_wait(NODE, pid)
     for _ in range(3):
-        await ends._rounds[NODE].looked  # noqa: SLF001
+        await ends._rounds[NODE].next_poll  # noqa: SLF001
     assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
     await until(lambda: not ends.is_deferred(NODE))
 
 
-async def test_a_reader_that_repeats_one_page_does_not_prolong_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For that time, other programs read old pages, and the change of the other mount waited."""
+async def test_a_reader_that_repeats_one_page_does_not_prolong_an_eof_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: while the round went on, other programs read stale pages, and the other mount's change had to wait."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
     monkeypatch.setattr(file_ends, "DEFER_S", 0.05)
     ends, pid = FileEnds(Mock()), 42

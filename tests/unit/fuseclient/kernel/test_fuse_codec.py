@@ -1,4 +1,4 @@
-"""The codec: golden frames; and arbitrary bytes raise nothing but ProtocolError."""
+"""The FUSE codec matches golden frames, and raises nothing but ProtocolError for arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -99,10 +99,10 @@ REQUESTS = [
 
 @pytest.mark.full
 @pytest.mark.parametrize(("opcode", "body", "request_"), REQUESTS, ids=[f"{row[0].name}-{i}" for i, row in enumerate(REQUESTS)])
-def test_a_request_is_read(opcode: Opcode, body: str, request_: tuple[object, ...]) -> None:
-    found = decode(opcode, bytes.fromhex(body))
-    assert found == request_
-    assert type(found) is type(request_)
+def test_golden_requests_are_decoded(opcode: Opcode, body: str, request_: tuple[object, ...]) -> None:
+    decoded = decode(opcode, bytes.fromhex(body))
+    assert decoded == request_
+    assert type(decoded) is type(request_)
 
 
 #: READLINK has no body, and the end of INIT's is optional
@@ -116,34 +116,34 @@ def test_a_request_that_is_one_byte_short_is_refused(opcode: Opcode, body: str) 
         decode(opcode, whole[:-1])
 
 
-def test_a_write_is_a_window_into_the_frame() -> None:
+def test_a_write_request_is_decoded_with_a_view_of_its_data() -> None:
     body = bytes.fromhex("0300000000000000 0010000000000000 05000000 04000000 0000000000000000 01800000 00000000") + b"hello"
-    found = decode(Opcode.WRITE, body)
-    assert isinstance(found, codec.Write)
-    assert found[:6] == (3, 4096, 5, 4, 0, 0o100001)
-    assert bytes(found.data) == b"hello"
+    decoded = decode(Opcode.WRITE, body)
+    assert isinstance(decoded, codec.Write)
+    assert decoded[:6] == (3, 4096, 5, 4, 0, 0o100001)
+    assert bytes(decoded.data) == b"hello"
     with pytest.raises(ProtocolError):
         decode(Opcode.WRITE, body + b"!")
 
 
-def test_setxattr_has_a_shorter_form_when_the_longer_was_not_agreed() -> None:
+def test_setxattr_uses_the_short_form_unless_setxattr_ext_was_negotiated() -> None:
     body = bytes.fromhex("01000000 02000000 6100 76")
     assert decode(Opcode.SETXATTR, body, codec.decoders(0)) == codec.SetXattr(2, 0, b"a", b"v")
 
 
 @pytest.mark.parametrize("name", [b"", b"no nul", b"two\0nuls\0", b"\0\0"])
-def test_a_name_ends_with_its_only_nul(name: bytes) -> None:
+def test_a_name_must_contain_exactly_one_nul_at_its_end(name: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode(Opcode.LOOKUP, name)
 
 
-def test_extensions_are_no_part_of_the_body() -> None:
+def test_request_extensions_are_excluded_from_the_body() -> None:
     assert codec.body_end(104, 2) == 88
     with pytest.raises(ProtocolError):
         codec.body_end(48, 2)
 
 
-def test_batch_forget_reads_what_it_counts() -> None:
+def test_batch_forget_checks_its_count_against_the_frame_length() -> None:
     body = struct.pack("<II", 2, 0) + struct.pack("<QQQQ", 10, 1, 11, 3)
     frame = memoryview(bytes(40) + body + b"\xee" * 32)
     assert codec.batch_forget(frame, 40 + len(body)) == [(10, 1), (11, 3)]
@@ -155,17 +155,17 @@ def test_batch_forget_reads_what_it_counts() -> None:
 
 @given(st.sampled_from(sorted(DECODERS)), st.binary(max_size=200), st.booleans())
 @example(Opcode.RENAME2, b"", True)
-def test_no_bytes_do_more_than_be_refused(opcode: Opcode, body: bytes, ext: bool) -> None:
+def test_arbitrary_request_bytes_raise_only_protocol_error(opcode: Opcode, body: bytes, ext: bool) -> None:
     decoders = codec.decoders(InitFlag.SETXATTR_EXT if ext else 0)
     try:
-        found = decode(opcode, body, decoders)
+        decoded = decode(opcode, body, decoders)
     except ProtocolError:
         return
-    assert isinstance(found, tuple)
+    assert isinstance(decoded, tuple)
 
 
 @given(st.binary(max_size=300))
-def test_no_batch_forget_does_more_than_be_refused(body: bytes) -> None:
+def test_arbitrary_batch_forget_bytes_raise_only_protocol_error(body: bytes) -> None:
     try:
         pairs = codec.batch_forget(memoryview(bytes(40) + body), 40 + len(body))
     except ProtocolError:
@@ -178,60 +178,60 @@ def test_no_batch_forget_does_more_than_be_refused(body: bytes) -> None:
 ATTR_HEX = attr(10).raw[:88].hex()
 
 
-def hexes(reply: bytes, expected: str) -> None:
+def assert_hex(reply: bytes, expected: str) -> None:
     assert reply.hex() == expected.replace(" ", "")
 
 
-def test_errors_and_bare_successes() -> None:
-    hexes(replies.error(7, errno.ENOENT), "10000000 feffffff 0700000000000000")
-    hexes(replies.done(2**63 | 1), "10000000 00000000 0100000000000080")
+def test_error_and_empty_replies_match_their_golden_frames() -> None:
+    assert_hex(replies.error(7, errno.ENOENT), "10000000 feffffff 0700000000000000")
+    assert_hex(replies.done(2**63 | 1), "10000000 00000000 0100000000000080")
 
 
 @pytest.mark.parametrize("code", [0, -2, 512, 99999])
 def test_an_unknown_error_number_becomes_eio(code: int) -> None:
-    hexes(replies.error(7, code), "10000000 fbffffff 0700000000000000")
+    assert_hex(replies.error(7, code), "10000000 fbffffff 0700000000000000")
 
 
-def test_an_entry() -> None:
+def test_an_entry_reply_matches_its_golden_frame() -> None:
     ttl = "0000000000000000 0100000000000000 0200000000000000 0065cd1d 00000000"
-    hexes(REPLIES.entry(7, 10, attr(10)), f"90000000 00000000 0700000000000000 0a00000000000000 {ttl} {ATTR_HEX}")
+    assert_hex(REPLIES.entry(7, 10, attr(10)), f"90000000 00000000 0700000000000000 0a00000000000000 {ttl} {ATTR_HEX}")
 
 
-def test_absence_is_an_entry_without_a_node() -> None:
+def test_a_negative_lookup_is_an_entry_with_node_id_zero() -> None:
     ttl = "0000000000000000 0000000000000000 0000000000000000 80b2e60e 00000000"
-    hexes(REPLIES.absent(7), f"90000000 00000000 0700000000000000 0000000000000000 {ttl} {'00' * 88}")
-    forgetful = replies.Replies(entry_ttl_s=1, attr_ttl_s=1, negative_ttl_s=0)
-    assert forgetful.absent(7) == replies.error(7, errno.ENOENT)
+    assert_hex(REPLIES.absent(7), f"90000000 00000000 0700000000000000 0000000000000000 {ttl} {'00' * 88}")
+    uncached = replies.Replies(entry_ttl_s=1, attr_ttl_s=1, negative_ttl_s=0)
+    assert uncached.absent(7) == replies.error(7, errno.ENOENT)
 
 
-def test_attributes() -> None:
-    hexes(REPLIES.attr(7, attr(10)), f"78000000 00000000 0700000000000000 0200000000000000 00000000 00000000 {ATTR_HEX}")
+def test_an_attr_reply_matches_its_golden_frame() -> None:
+    assert_hex(REPLIES.attr(7, attr(10)), f"78000000 00000000 0700000000000000 0200000000000000 00000000 00000000 {ATTR_HEX}")
 
 
 @pytest.mark.parametrize("mode", [0o104755, 0o102755, 0o106777])
-def test_set_id_attributes_have_no_lifetime(mode: int) -> None:
-    """The kernel gives a program the powers that its cached mode says."""
-    made = replies.Replies(entry_ttl_s=1, attr_ttl_s=2, negative_ttl_s=0)
+def test_attributes_of_setuid_and_setgid_files_have_a_ttl_of_zero(mode: int) -> None:
+    """The kernel grants a program its privileges according to the cached mode, which must therefore not be stale."""
+    encoder = replies.Replies(entry_ttl_s=1, attr_ttl_s=2, negative_ttl_s=0)
     program = attr(10, mode)
-    assert made.attr(7, program)[16:28] == bytes(12)
-    assert made.statx(7, program)[16:28] == bytes(12)
-    listing = made.directory_plus([DirItem(b"program", 10, 8, 3, program)], 4096).body
-    for entry in (made.entry(7, 10, program)[16:], made.created(7, 10, program, Opened(1))[16:], listing):
+    assert encoder.attr(7, program)[16:28] == bytes(12)
+    assert encoder.statx(7, program)[16:28] == bytes(12)
+    listing = encoder.directory_plus([DirItem(b"program", 10, 8, 3, program)], 4096).body
+    for entry in (encoder.entry(7, 10, program)[16:], encoder.created(7, 10, program, Opened(1))[16:], listing):
         _, _, entry_s, attr_s, entry_nsec, attr_nsec = protocol.ENTRY_OUT_HEAD.unpack_from(entry)
         assert (entry_s, attr_s, entry_nsec, attr_nsec) == (1, 0, 0, 0)
-    assert made.set_id == {10}
+    assert encoder.set_id == {10}
 
 
-def test_statx_tells_the_flags_that_it_has_bits_for() -> None:
+def test_statx_reports_the_inode_flags_that_it_has_bits_for() -> None:
     reply = REPLIES.statx(7, Attr(ATTR.pack(*attr(10).fields._replace(inode_flags=KNOWN_FL))))
     assert [struct.unpack_from("<Q", reply, 48 + at)[0] for at in (8, 56)] == [0x70, 0x70]
 
 
-def test_statx_tells_when_a_file_was_born() -> None:
+def test_statx_reports_the_birth_time_with_the_other_attributes() -> None:
     born = attr(10).fields._replace(btime_ns=-1, rdev=0x12345678 & 0xFFF0FFFF | 0x300)
     reply = REPLIES.statx(7, Attr(ATTR.pack(*born)))
     assert len(reply) == 16 + 32 + 256
-    hexes(reply[:48], "30010000 00000000 0700000000000000 0200000000000000 00000000" + "00" * 20)
+    assert_hex(reply[:48], "30010000 00000000 0700000000000000 0200000000000000 00000000" + "00" * 20)
     mask, blksize = struct.unpack_from("<II", reply, 48)
     assert (mask, blksize) == (0xFFF, 4096)
     assert struct.unpack_from("<IIIH", reply, 64) == (1, 1000, 1001, 0o100644)
@@ -255,10 +255,10 @@ def test_statx_tells_when_a_file_was_born() -> None:
 )
 def test_inode_flags_are_answered_in_the_size_that_was_asked_for(cmd: int, out_size: int, flags: int, answer: str) -> None:
     request_ = codec.Ioctl(3, 0, cmd, 0, 0, out_size, b"")
-    hexes(file_attributes.answer(request_, flags), "00" * 16 + answer)
+    assert_hex(file_attributes.answer(request_, flags), "00" * 16 + answer)
 
 
-def test_created_is_an_entry_and_an_open_file() -> None:
+def test_a_create_reply_contains_an_entry_and_an_open_file() -> None:
     reply = REPLIES.created(7, 10, attr(10), Opened(3, keep_cache=True))
     assert reply[16:144] == REPLIES.entry(7, 10, attr(10))[16:]
     assert struct.unpack_from("<I", reply) == (160,) == (len(reply),)
@@ -273,11 +273,11 @@ def test_created_is_an_entry_and_an_open_file() -> None:
         (Opened(3, direct_io=True), 1 | 64),
     ],
 )
-def test_open_flags(file: Opened, flags: int) -> None:
+def test_an_open_reply_encodes_keep_cache_and_direct_io(file: Opened, flags: int) -> None:
     assert replies.opened(7, file) == struct.pack("<IiQQII", 32, 0, 7, 3, flags, 0)
 
 
-def test_small_values() -> None:
+def test_simple_replies_match_the_kernels_struct_layouts() -> None:
     assert replies.written(7, 9) == struct.pack("<IiQII", 24, 0, 7, 9, 0)
     assert replies.length(7, 9) == struct.pack("<IiQII", 24, 0, 7, 9, 0)
     assert replies.position(7, 9) == struct.pack("<IiQQ", 24, 0, 7, 9)
@@ -306,27 +306,27 @@ ITEMS = [
 
 
 def unpack_listing(body: bytes, head: int) -> list[tuple[int, bytes, int, int, int]]:
-    """(nodeid, name, ino, cookie, type), read as the kernel does."""
-    found, at = [], 0
+    """Parse a listing as the kernel does, and return (nodeid, name, ino, cookie, type) for each entry."""
+    entries, at = [], 0
     while at < len(body):
         nodeid = struct.unpack_from("<Q", body, at)[0] if head else 0
         ino, cookie, length, kind = struct.unpack_from("<QQII", body, at + head)
         start = at + head + 24
-        found.append((nodeid, body[start : start + length], ino, cookie, kind))
+        entries.append((nodeid, body[start : start + length], ino, cookie, kind))
         at = start + (length + 7) // 8 * 8
     assert at == len(body)
-    return found
+    return entries
 
 
-def test_a_listing() -> None:
-    found = unpack_listing(replies.directory(ITEMS, 4096), 0)
-    assert found == [(0, item.name, item.ino, item.cookie, item.type) for item in ITEMS]
+def test_a_readdir_reply_encodes_every_entry() -> None:
+    entries = unpack_listing(replies.directory(ITEMS, 4096), 0)
+    assert entries == [(0, item.name, item.ino, item.cookie, item.type) for item in ITEMS]
 
 
 def test_a_listing_with_attributes_references_only_real_entries() -> None:
     listing = REPLIES.directory_plus(ITEMS, 4096)
     assert [entry[0] for entry in unpack_listing(listing.body, 128)] == [0, 0, 10, 0, 12]
-    assert [one.ino for _, one in listing.referenced] == [10, 12]
+    assert [inode.ino for _, inode in listing.referenced] == [10, 12]
     assert listing.body[2 * 160 :][:128] == REPLIES.entry(7, 10, attr(10))[16:]
 
 
@@ -336,16 +336,18 @@ def test_a_listing_takes_as_many_entries_as_fit(size: int) -> None:
     plain = replies.directory(ITEMS, size)
     for body, head in ((plus.body, 128), (plain, 0)):
         assert len(body) <= size
-        taken = unpack_listing(body, head)
-        assert [entry[1] for entry in taken] == [item.name for item in ITEMS[: len(taken)]]
-        if len(taken) < len(ITEMS):
-            name = ITEMS[len(taken)].name
+        entries = unpack_listing(body, head)
+        assert [entry[1] for entry in entries] == [item.name for item in ITEMS[: len(entries)]]
+        if len(entries) < len(ITEMS):
+            name = ITEMS[len(entries)].name
             assert len(body) + head + 24 + (len(name) + 7) // 8 * 8 > size
-    assert [one.ino for _, one in plus.referenced] == [i.ino for i in ITEMS[2 : len(unpack_listing(plus.body, 128))] if i.attr]
+    assert [inode.ino for _, inode in plus.referenced] == [
+        i.ino for i in ITEMS[2 : len(unpack_listing(plus.body, 128))] if i.attr
+    ]
 
 
 @pytest.mark.parametrize(
     ("seconds", "split"), [(0, (0, 0)), (1.5, (1, 500_000_000)), (-3, (0, 0)), (1e-9, (0, 1)), (0.9999999999, (1, 0))]
 )
-def test_lifetimes_split_into_whole_nanoseconds(seconds: float, split: tuple[int, int]) -> None:
+def test_ttls_are_split_into_seconds_and_whole_nanoseconds(seconds: float, split: tuple[int, int]) -> None:
     assert replies.split_seconds(seconds) == split

@@ -1,4 +1,4 @@
-"""Which invalidations are omitted, and for which callers the others wait."""
+"""Which kernel invalidations can be omitted, and which callers an invalidation waits for."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from keelfs.fuseclient.kernel import callers, invalid_inodes
 from keelfs.fuseclient.kernel.invalid_inodes import WAKE_MAX_S, InvalidInodes
 
 
-def test_nothing_is_omitted_after_a_local_change_until_the_kernel_asks() -> None:
-    """The kernel may have taken the answer to the change after the first invalidation."""
+def test_no_invalidation_is_omitted_after_a_local_change_until_the_kernel_asks() -> None:
+    """The kernel may have processed the reply to the change after the first invalidation."""
     invalid = InvalidInodes()
     invalid.answered(0, [9], is_change=True)
     assert [invalid.needs(9, data=False) for _ in range(2)] == [True, True]
@@ -22,7 +22,7 @@ def test_nothing_is_omitted_after_a_local_change_until_the_kernel_asks() -> None
     assert not invalid.needs(9, data=False)
 
 
-def test_nothing_is_omitted_because_many_other_changes_have_followed() -> None:
+def test_many_later_changes_do_not_cause_an_invalidation_to_be_omitted() -> None:
     invalid = InvalidInodes()
     invalid.answered(0, [9], is_change=True)
     assert invalid.needs(9, data=False)
@@ -31,7 +31,7 @@ def test_nothing_is_omitted_because_many_other_changes_have_followed() -> None:
 
 
 @pytest.mark.parametrize("acls", [False, True])
-def test_what_the_kernel_has_cached_since_an_invalidation_is_dropped(acls: bool) -> None:
+def test_a_kernel_cache_that_was_refilled_is_invalidated_again(acls: bool) -> None:
     invalid = InvalidInodes()
     assert invalid.needs(9, data=True)
     invalid.fills(9, acls=acls)
@@ -49,7 +49,7 @@ def test_a_burst_of_invalidations_waits_once_for_each_caller_concerned(monkeypat
     wait.assert_called_once_with(42, WAKE_MAX_S)
 
 
-def test_a_caller_without_a_cpu_takes_only_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_starved_caller_takes_only_a_bounded_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     times_s = [0.0]
     monkeypatch.setattr(invalid_inodes, "monotonic", lambda: max(times_s))
     monkeypatch.setattr(invalid_inodes, "wait_until_run", lambda pid, until_s: times_s.append(until_s))
@@ -62,7 +62,7 @@ def test_a_caller_without_a_cpu_takes_only_a_share_of_the_time(monkeypatch: pyte
 
 
 def test_a_pause_of_the_mount_does_not_count_as_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a pause of a minute, the mount waited for no caller for ten minutes."""
+    """Regression: after a pause of a minute, the mount did not wait for any caller for ten minutes."""
     monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 60.0 * wait.call_count)
     monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
     invalid = InvalidInodes()

@@ -1,4 +1,4 @@
-"""The driver against a stand-in for the kernel: a socket that keeps frames apart, as /dev/fuse does."""
+"""The driver against a fake kernel: a socket that preserves frame boundaries, as /dev/fuse does."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ALL_FLAGS = struct.pack("<IIIII44x", 7, 45, 131072, 0xFFFFFFFF, 0x7FF)
 
 
 class FakeKernel:
-    """Asks, and reads what comes back."""
+    """Sends requests to the driver, and reads its replies."""
 
     def __init__(self) -> None:
         self.ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -46,7 +46,7 @@ class FakeKernel:
         self.unique = 100
 
     async def ask(self, opcode: int, nodeid: int = 1, body: bytes = b"", **fields: int) -> tuple[int, bytes]:
-        """The error and the body of the reply."""
+        """Send a request, and return the error and the body of its reply."""
         unique = await self.tell(opcode, nodeid, body, **fields)
         reply = await self.reply()
         length, error, answered = protocol.OUT_HEADER.unpack_from(reply)
@@ -55,6 +55,7 @@ class FakeKernel:
         return error, reply[16:]
 
     async def tell(self, opcode: int, nodeid: int = 1, body: bytes = b"", pid: int = 1, unique: int = 0) -> int:
+        """Send a request without waiting for a reply, and return its `unique` ID."""
         self.unique += 2
         unique = unique or self.unique
         frame = protocol.IN_HEADER.pack(40 + len(body), opcode, unique, nodeid, 0, 0, pid, 0) + body
@@ -75,15 +76,15 @@ class FakeKernel:
 
 @pytest.fixture
 async def kernel() -> AsyncIterator[FakeKernel]:
-    made = FakeKernel()
-    error, body = await made.ask(Opcode.INIT, 0, ALL_FLAGS)
+    fake = FakeKernel()
+    error, body = await fake.ask(Opcode.INIT, 0, ALL_FLAGS)
     assert error == 0
     assert len(body) == protocol.INIT_OUT.size
-    yield made
-    await made.close()
+    yield fake
+    await fake.close()
 
 
-async def test_init_takes_what_both_know() -> None:
+async def test_init_negotiates_the_features_that_both_sides_support() -> None:
     kernel = FakeKernel()
     error, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIII", 7, 31, 65536, 0x0FFFFFFF))
     assert error == 0
@@ -105,7 +106,7 @@ async def test_syncfs_is_served_where_the_kernel_offers_it() -> None:
     await kernel.close()
 
 
-async def test_a_later_major_version_is_asked_to_come_back() -> None:
+async def test_init_with_a_newer_major_version_is_renegotiated() -> None:
     kernel = FakeKernel()
     error, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIII", 8, 0, 0, 0))
     assert (error, struct.unpack_from("<I", body)) == (0, (7,))
@@ -125,7 +126,7 @@ async def test_an_old_kernel_is_refused_with_a_reason() -> None:
     os.close(kernel.fd)
 
 
-async def test_a_request_waits_for_a_lease_that_rests_and_keeps_its_data(kernel: FakeKernel) -> None:
+async def test_a_request_waits_for_a_lease_renewal_and_keeps_its_data(kernel: FakeKernel) -> None:
     node = kernel.toy.add(ROOT, b"f", 0o100644, Caller(0, 0, 0))
     kernel.toy.renewal = renewal = asyncio.get_running_loop().create_future()
     await kernel.tell(Opcode.WRITE, node.ino, protocol.WRITE_IN.pack(node.ino, 0, 4, 0, 0, 0) + b"data")
@@ -138,7 +139,7 @@ async def test_a_request_waits_for_a_lease_that_rests_and_keeps_its_data(kernel:
     assert await kernel.ask(Opcode.READ, node.ino, protocol.READ_IN.pack(node.ino, 0, 9, 0, 0, 0)) == (0, b"data")
 
 
-async def test_the_root_is_translated_both_ways(kernel: FakeKernel) -> None:
+async def test_the_root_inode_is_mapped_to_and_from_node_id_1(kernel: FakeKernel) -> None:
     error, body = await kernel.ask(Opcode.GETATTR, 1, bytes(16))
     assert error == 0
     assert struct.unpack_from("<Q", body, 16) == (ROOT,)
@@ -154,8 +155,10 @@ async def test_the_root_is_translated_both_ways(kernel: FakeKernel) -> None:
 
 
 @pytest.mark.parametrize("change", ["write", "truncate", "open"])
-async def test_lent_credentials_keep_no_set_id_bits(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, change: str) -> None:
-    """Overlayfs writes as root for whoever uses it, so the kernel does not say that the bits fall."""
+async def test_a_write_with_borrowed_root_credentials_clears_the_set_id_bits(
+    kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """Overlayfs writes as root on behalf of any user, so the kernel does not ask the mount to clear the bits."""
     root, user = 501, 502
     monkeypatch.setattr(permission, "capabilities_of", lambda pid: -1 if pid == root else 0)
     node = kernel.toy.add(ROOT, b"program", 0o104755, Caller(0, 0, 0))
@@ -175,7 +178,7 @@ async def test_lent_credentials_keep_no_set_id_bits(kernel: FakeKernel, monkeypa
     [b"x", bytes(39), bytes(40), struct.pack("<II", 41, 1) + bytes(32), bytes(5000)],
     ids=["one byte", "short", "length 0", "length wrong", "zeros"],
 )
-async def test_what_is_no_request_is_counted_and_the_next_is_served(kernel: FakeKernel, frame: bytes) -> None:
+async def test_a_malformed_frame_is_counted_and_the_next_request_is_served(kernel: FakeKernel, frame: bytes) -> None:
     await kernel.send(frame)
     if len(frame) >= 40:
         assert struct.unpack_from("<i", await kernel.reply(), 4) == (-errno.EIO,)
@@ -201,19 +204,19 @@ async def test_what_is_no_request_is_counted_and_the_next_is_served(kernel: Fake
         (Opcode.LOOKUP, b"nothing\0", errno.ENOENT),
     ],
 )
-async def test_refusals(kernel: FakeKernel, opcode: int, body: bytes, code: int) -> None:
+async def test_invalid_requests_get_the_right_errno(kernel: FakeKernel, opcode: int, body: bytes, code: int) -> None:
     assert await kernel.ask(opcode, 99, body) == (-code, b"")
 
 
-async def test_who_looks_again_is_known(kernel: FakeKernel) -> None:
-    """The kernel does so once, after ESTALE."""
+async def test_the_file_system_is_notified_of_the_lookup_retry_after_estale(kernel: FakeKernel) -> None:
+    """After ESTALE, the kernel looks up the path once more."""
     await kernel.ask(Opcode.LOOKUP, 99, b"nothing\0")
     assert not kernel.toy.calls
     await kernel.ask(Opcode.OPEN, 99, bytes(8))
     assert [call[0] for call in kernel.toy.calls] == ["open", "looks_again"]
 
 
-async def test_forgetting_is_not_answered(kernel: FakeKernel) -> None:
+async def test_forget_lowers_the_lookup_count_and_gets_no_reply(kernel: FakeKernel) -> None:
     _, body = await kernel.ask(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"d\0")
     nodeid = struct.unpack_from("<Q", body)[0]
     for _ in range(3):
@@ -225,26 +228,28 @@ async def test_forgetting_is_not_answered(kernel: FakeKernel) -> None:
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.toy.forgotten == [nodeid]
     await kernel.tell(Opcode.FORGET, nodeid, b"")
-    await kernel.reply()  # malformed; the kernel would ignore what nobody waits for
+    await kernel.reply()  # a malformed FORGET gets a reply, which the kernel would ignore
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
 
 
 @pytest.mark.parametrize("error", [FsError(errno.EACCES, "refused"), asyncio.CancelledError(), RuntimeError("a bug")], ids=repr)
-async def test_no_failed_lookup_takes_a_name_from_the_kernel(
+async def test_a_failed_lookup_does_not_make_the_kernel_drop_a_cached_name(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
-    """The kernel would detach the mounts on it."""
+    """If the kernel dropped the name, it would detach whatever is mounted on it."""
     await kernel.ask(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"name\0")
-    _, found = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
+    _, first_reply = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
     monkeypatch.setattr(kernel.toy, "lookup", Mock(side_effect=error))
     monkeypatch.setattr(KernelNotifier, "void_answers", Mock())
-    code, kept = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
-    assert (code, kept[:8]) == (0, found[:8])
+    code, second_reply = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
+    assert (code, second_reply[:8]) == (0, first_reply[:8])
     monkeypatch.setattr(FileEnds, "is_deferred", Mock(return_value=True))  # the kernel would believe the reply's size of 0
     assert await kernel.ask(Opcode.LOOKUP, 1, b"name\0") == (-errno.ENOMEM, b"")
 
 
-async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hanging_lookup_is_interrupted_when_its_caller_is_killed(
+    kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
     dying: set[int] = set()
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: pid in dying)
     unique = await kernel.tell(Opcode.LOOKUP, 1, b"hanglookup\0", pid=4242)
@@ -252,7 +257,7 @@ async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pyt
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.driver.stats()["in_flight"] == 1, "a signal that does not kill changes nothing"
     dying.add(4242)
-    reply = await kernel.reply()  # found by looking again
+    reply = await kernel.reply()  # the driver checks the caller again by itself
     assert protocol.OUT_HEADER.unpack(reply) == (16, -errno.ENOMEM, unique), (
         "after any other error, an older kernel drops the name"
     )
@@ -261,7 +266,7 @@ async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pyt
     assert kernel.driver.stats()["in_flight"] == 0
 
 
-async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_killed_caller_still_waits_for_its_change(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.mkdir = lambda *_: gate  # type: ignore[method-assign,assignment]
@@ -273,7 +278,7 @@ async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monk
     assert (length, error, answered) == (144, 0, unique)
 
 
-async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed(
+async def test_a_killed_callers_slow_create_is_abandoned_and_its_file_closed(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
@@ -294,12 +299,12 @@ async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed
 
 
 @pytest.mark.parametrize("cut_off", [True, False])
-async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_is_away(
+async def test_an_exiting_program_waits_for_its_flush_unless_the_mount_is_cut_off(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, cut_off: bool
 ) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_exiting", lambda pid: True)
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.EXIT_GRACE_S", 0.01)
-    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._LOOK_FOR_EXITS_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._EXIT_POLL_S", 0.01)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.flush = lambda *_: gate  # type: ignore[method-assign,assignment]
     kernel.toy.cut_off = cut_off
@@ -313,18 +318,18 @@ async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_i
 async def test_a_killed_direct_reader_is_released_without_o_direct(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel sends no INTERRUPT for an asynchronous read through a handle that the mount has made direct."""
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
-    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._LOOK_FOR_EXITS_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._EXIT_POLL_S", 0.01)
     monkeypatch.setattr(kernel.toy, "read", lambda *_: asyncio.get_running_loop().create_future())
     body = protocol.READ_IN.pack(1, 0, 9, protocol.READ_LOCKOWNER, 1, os.O_RDONLY)
     assert await kernel.ask(Opcode.READ, 1, body) == (-errno.EINTR, b"")
 
 
-async def test_an_interrupt_for_nothing_is_ignored(kernel: FakeKernel) -> None:
+async def test_an_interrupt_for_an_unknown_request_is_ignored(kernel: FakeKernel) -> None:
     await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", 4711))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
 
 
-async def test_a_done_future_is_answered_in_the_same_turn(kernel: FakeKernel) -> None:
+async def test_a_completed_future_is_answered_without_a_new_task(kernel: FakeKernel) -> None:
     done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     done.set_result(b"target")
     kernel.toy.readlink = lambda ino: done  # type: ignore[method-assign,assignment,return-value]
@@ -333,7 +338,7 @@ async def test_a_done_future_is_answered_in_the_same_turn(kernel: FakeKernel) ->
     assert len(asyncio.all_tasks()) == before
 
 
-async def test_answers_in_many_pieces_are_whole(kernel: FakeKernel) -> None:
+async def test_a_read_reply_of_many_buffers_arrives_complete(kernel: FakeKernel) -> None:
     kernel.toy.read = lambda *_: [b"%04d" % k for k in range(1500)]  # type: ignore[method-assign]
     body = struct.pack("<QQIIQII", 1, 0, 6000, 0, 0, 0, 0)
     error, data = await kernel.ask(Opcode.READ, 1, body)
@@ -342,20 +347,20 @@ async def test_answers_in_many_pieces_are_whole(kernel: FakeKernel) -> None:
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-async def test_a_write_makes_the_driver_distrust_the_new_end_in_a_waiting_read(kernel: FakeKernel, is_written: bool) -> None:
-    """The kernel would ignore that end, and show zeros up to the old one."""
-    ino, found = 5, asyncio.get_running_loop().create_future()
-    kernel.toy.read, kernel.toy.write = Mock(return_value=found), Mock(return_value=5)  # type: ignore[method-assign]
+async def test_a_concurrent_write_interrupts_a_read_that_would_report_a_new_eof(kernel: FakeKernel, is_written: bool) -> None:
+    """After the write, the kernel would ignore the new end of file, and show zeros up to the old one."""
+    ino, read_result = 5, asyncio.get_running_loop().create_future()
+    kernel.toy.read, kernel.toy.write = Mock(return_value=read_result), Mock(return_value=5)  # type: ignore[method-assign]
     kernel.driver._notifier.ends.changed(ino, 1 << 20)  # noqa: SLF001
     unique = await kernel.tell(Opcode.READ, ino, struct.pack("<QQIIQII", 1, 8192, 4096, 0, 0, 0, 0))
     other = (Opcode.WRITE, ino, struct.pack("<QQIIQII", 1, 0, 5, 0, 0, 0, 0) + b"hello") if is_written else (Opcode.STATFS,)
     assert (await kernel.ask(*other))[0] == 0
-    found.set_result([b"the end"])
+    read_result.set_result([b"the end"])
     assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[1:] == (-errno.EINTR if is_written else 0, unique)
 
 
 @pytest.mark.parametrize("opcode", [Opcode.READ, Opcode.GETATTR])
-async def test_a_request_that_changes_overtake_is_repeated_once(kernel: FakeKernel, opcode: Opcode) -> None:
+async def test_a_request_overtaken_by_a_change_is_retried_once(kernel: FakeKernel, opcode: Opcode) -> None:
     notifier, is_read = kernel.driver._notifier, opcode == Opcode.READ  # noqa: SLF001
     result = [b"data"] if is_read else await result_of(kernel.toy.getattr(ROOT, None))
     calls = Mock(side_effect=(answers := [asyncio.get_running_loop().create_future() for _ in range(2)]))
@@ -386,7 +391,7 @@ async def test_a_request_that_changes_overtake_is_repeated_once(kernel: FakeKern
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-async def test_an_invalidation_is_sent_after_a_request_that_fills_a_cache_and_after_its_answer(
+async def test_a_cache_filling_request_and_its_reply_each_rearm_the_invalidation(
     kernel: FakeKernel, opcode: Opcode, body: bytes, result: object
 ) -> None:
     invalid, answer = kernel.driver._invalid, asyncio.get_running_loop().create_future()  # noqa: SLF001
@@ -404,18 +409,18 @@ async def test_an_invalidation_is_sent_after_a_request_that_fills_a_cache_and_af
     assert invalidate_twice() == [True, False]
 
 
-async def test_what_keeps_the_data_of_a_write_cannot_read_the_next_request(kernel: FakeKernel) -> None:
-    kept: list[memoryview] = []
+async def test_a_retained_write_buffer_cannot_expose_the_next_request(kernel: FakeKernel) -> None:
+    retained: list[memoryview] = []
 
     def write(ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int:
-        kept.append(data)
+        retained.append(data)
         return len(data)
 
     kernel.toy.write = write  # type: ignore[method-assign]
     body = struct.pack("<QQIIQII", 1, 0, 5, 0, 0, 0, 0) + b"hello"
     assert (await kernel.ask(Opcode.WRITE, 1, body))[0] == 0
     with pytest.raises(ValueError, match="released"):
-        bytes(kept[0])
+        bytes(retained[0])
 
 
 async def test_pending_requests_are_cancelled_after_the_grace_period() -> None:
@@ -432,7 +437,7 @@ async def test_pending_requests_are_cancelled_after_the_grace_period() -> None:
 @pytest.mark.full
 @settings(max_examples=60, deadline=None)
 @given(frames=st.lists(st.tuples(st.integers(0, 60), st.binary(max_size=120)), max_size=30))
-def test_no_frames_end_the_driver(frames: list[tuple[int, bytes]]) -> None:
+def test_arbitrary_frames_do_not_stop_the_driver(frames: list[tuple[int, bytes]]) -> None:
     async def run() -> None:
         kernel = FakeKernel()
         await kernel.ask(Opcode.INIT, 0, ALL_FLAGS)
@@ -447,7 +452,7 @@ def test_no_frames_end_the_driver(frames: list[tuple[int, bytes]]) -> None:
     asyncio.run(run())
 
 
-def test_dying_is_read_from_the_process_status() -> None:
+def test_a_pending_sigkill_is_parsed_from_the_process_status() -> None:
     alive = "Name:\tcat\nSigPnd:\t0000000000000000\nShdPnd:\t0000000000002000\n"
     assert not callers.parse_dying(alive)
     assert callers.parse_dying(alive.replace("SigPnd:\t0000000000000000", "SigPnd:\t0000000000000100"))
@@ -461,7 +466,7 @@ def lk(owner: int, kind: int = 0, type_: int = 1, pid: int = 77) -> bytes:
     return protocol.LK_IN.pack(3, owner, 5, 2**63 - 1, type_, pid, kind)
 
 
-async def test_a_lock_reaches_the_file_system_and_who_is_in_the_way_comes_back(kernel: FakeKernel) -> None:
+async def test_setlk_reaches_the_file_system_and_getlk_returns_the_conflicting_lock(kernel: FakeKernel) -> None:
     assert await kernel.ask(Opcode.SETLK, body=lk(1)) == (0, b"")
     assert kernel.toy.calls[-1] == ("setlk", 0, 1, 5, 2**63 - 1, False, True)
     assert (await kernel.ask(Opcode.SETLK, body=lk(2)))[0] == -errno.EAGAIN
@@ -471,8 +476,8 @@ async def test_a_lock_reaches_the_file_system_and_who_is_in_the_way_comes_back(k
     assert kernel.toy.calls[-1][1] == 1
 
 
-async def test_any_signal_ends_a_wait_for_a_lock(kernel: FakeKernel) -> None:
-    """This very process stands for the caller, and it is not dying."""
+async def test_any_signal_interrupts_a_blocking_lock_request(kernel: FakeKernel) -> None:
+    """The caller is the test process itself, which has no fatal signal pending."""
     await kernel.ask(Opcode.SETLK, body=lk(1))
     unique = await kernel.tell(Opcode.SETLKW, body=lk(2), pid=os.getpid())
     await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
@@ -480,14 +485,14 @@ async def test_any_signal_ends_a_wait_for_a_lock(kernel: FakeKernel) -> None:
     assert (error, answered) == (-errno.EINTR, unique)
 
 
-async def test_each_close_is_told_of(kernel: FakeKernel) -> None:
-    """Also that of a file that is open for reading only: its owner may have locked it."""
+async def test_open_does_not_disable_flush_for_read_only_files(kernel: FakeKernel) -> None:
+    """The mount must learn of every close, because even a read-only file may be locked."""
     _, body = await kernel.ask(Opcode.OPEN, body=protocol.OPEN_IN.pack(os.O_RDONLY, 0))
     assert not protocol.OPEN_OUT.unpack(body)[1] & protocol.FOPEN_NOFLUSH
 
 
 @pytest.mark.parametrize(
-    ("syscall", "found"),
+    ("syscall", "expected"),
     [
         ("running\n", None),
         ("72 0x3 0x26 0x7ffe 0x0 0x0 0x0 0x7ffe 0x7f\n", True),
@@ -496,12 +501,12 @@ async def test_each_close_is_told_of(kernel: FakeKernel) -> None:
         ("", False),
     ],
 )
-def test_the_kind_of_a_wait_is_read_from_its_system_call(syscall: str, found: bool | None) -> None:
-    assert callers.parse_locks_open_file(syscall) is found
+def test_an_ofd_lock_wait_is_recognized_from_the_callers_system_call(syscall: str, expected: bool | None) -> None:
+    assert callers.parse_locks_open_file(syscall) is expected
 
 
 @pytest.mark.parametrize(("opcode", "creates"), [(Opcode.OPEN, False), (Opcode.CREATE, True)])
-async def test_a_program_whose_caller_died_before_the_open_is_not_starting_any_more(
+async def test_an_abandoned_open_clears_the_record_of_a_starting_program(
     kernel: FakeKernel, opcode: Opcode, creates: bool
 ) -> None:
     port = RouteContext(kernel.toy, kernel.fd)
@@ -519,12 +524,12 @@ def test_the_stat_of_a_running_thread_is_never_read(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(("script", "is_killed"), [("exit 9", False), ("kill $$", True)])
-def test_an_exit_is_told_from_a_kill(script: str, is_killed: bool) -> None:
+def test_an_exit_is_distinguished_from_a_kill(script: str, is_killed: bool) -> None:
     with subprocess.Popen(["sh", "-c", script]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         assert (callers.is_exiting(process.pid), callers.was_killed(process.pid)) == (True, is_killed)
 
 
-def test_the_kernel_sends_no_more_writes_at_once_than_a_large_buffer_holds() -> None:
-    """One direct write of 2 GiB arrived all at once."""
+def test_max_background_scales_with_the_write_buffer() -> None:
+    """Regression: a single direct write of 2 GiB arrived all at once."""
     assert [DriverOptions().for_buffer(mib << 20).max_background for mib in (300, 4096, 1 << 20)] == [512, 4096, 0xFFFF]

@@ -1,4 +1,4 @@
-"""Notifications: their bytes, and a queue that is a set, is bounded, and never blocks its producers."""
+"""Kernel notifications: their encoding, and their queue, which deduplicates, is bounded, and never blocks its producers."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ def attr(ino: int) -> Attr:
     return Attr(struct.pack("<Q", ino).ljust(ATTR.size, b"\0"))
 
 
-def test_messages() -> None:
+def test_notifications_match_the_kernels_struct_layouts() -> None:
     assert notify.inval_inode(9, data=True) == struct.pack("<IiQQqq", 40, 2, 0, 9, 0, 0)
     assert notify.inval_inode(9, data=False) == struct.pack("<IiQQqq", 40, 2, 0, 9, -1, 0)
     assert notify.inval_entry(9, b"name", 1) == struct.pack("<IiQQII", 37, 3, 0, 9, 4, 1) + b"name\0"
 
 
 class Listener:
-    """The kernel has the inodes below 1000, and 77 is the root. It has just got the names `a` and `b` in 9 and 77."""
+    """A fake kernel that receives notifications.
+
+    It knows the inodes below 1000, of which 77 is the root, and has just looked up the names `a` and `b` in 9 and 77.
+    """
 
     def __init__(self, *, tracks_names: bool = True) -> None:
         self.ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -59,14 +62,14 @@ class Listener:
 
 @pytest.fixture
 def listener() -> Iterator[Listener]:
-    made = Listener()
-    yield made
-    made.notifier.close()
-    made.ours.close()
+    kernel = Listener()
+    yield kernel
+    kernel.notifier.close()
+    kernel.ours.close()
 
 
-def test_a_late_drop_spares_a_name_that_the_kernel_has_looked_up_again(listener: Listener) -> None:
-    """It would detach what was mounted on the new name."""
+def test_a_queued_drop_only_expires_a_name_that_was_looked_up_again(listener: Listener) -> None:
+    """Dropping the name would detach whatever has been mounted on it since."""
     listener.notifier.invalidate_entry(9, b"a")
     listener.dentries.add(9, [(b"a", attr(30))], 1.0)
     listener.notifier.start(expires_names=True)
@@ -92,7 +95,9 @@ def test_no_directory_is_renamed_to_a_name_that_is_being_dropped(listener: Liste
 
 @pytest.mark.parametrize("change", ["none", "before", "during", "doubt"])
 def test_the_new_name_expires_if_another_mount_has_overtaken_the_rename(listener: Listener, change: str) -> None:
-    """The drop of the old name waited for the rename, and found nothing. So the new name led to the replaced file."""
+    """Regression: the drop of the old name waited for the rename and found nothing, so the new name resolved to the replaced
+    file.
+    """
     port = Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier)
     request, route = SimpleNamespace(newdir=77, name=b"a", newname=b"b", flags=0), routes.routes(0)[Opcode.RENAME]
     listener.notifier.start(expires_names=True)
@@ -110,10 +115,10 @@ def test_the_new_name_expires_if_another_mount_has_overtaken_the_rename(listener
         )
 
 
-async def test_a_rename_of_a_missing_name_spares_the_directory_that_it_would_replace(
+async def test_renaming_a_missing_name_over_a_directory_returns_estale(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After ENOENT, the kernel drops both names."""
+    """After ENOENT, the kernel would drop both names."""
     monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
     listener.dentries.add(9, [(b"b", attr(21))], 1.0)
     port = Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier)
@@ -156,8 +161,8 @@ def test_queued_notifications_are_sent_once(listener: Listener) -> None:
     wait_for(lambda: notifier.sent == 5, "the count")
 
 
-def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) -> None:
-    """Else an open that is answered next is read up to the size from before."""
+def test_attributes_are_invalidated_synchronously(listener: Listener) -> None:
+    """Otherwise a file that is opened right afterwards would be read only up to its old size."""
     notifier = listener.notifier
     notifier.start(expires_names=True)
     listener.ours.setblocking(False)
@@ -175,8 +180,8 @@ def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
     assert notify.inval_entry(9, b"a", 0) in listener.messages(3)
 
 
-def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener) -> None:
-    """A caller that woke up after the expiry gave a renamed file's old name a new lifetime."""
+def test_a_changed_name_is_dropped_and_a_possibly_stale_one_is_expired(listener: Listener) -> None:
+    """Regression: a caller that woke up after the expiry renewed the TTL of a renamed file's old name."""
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_entry(9, b"a")
     listener.notifier.expire_entry(77, b"a")
@@ -184,7 +189,7 @@ def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener
 
 
 def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: Listener) -> None:
-    """A READ that began between a quick drop and the invalidation looked safe, and its program got zeros."""
+    """Regression: a READ that began between an early drop of pages and the invalidation seemed safe, and returned zeros."""
     listener.notifier.start(expires_names=True)
     for _ in range(100):
         listener.notifier.invalid.answered(0, [10], is_change=False)
@@ -201,7 +206,7 @@ def test_names_are_expired_one_by_one(listener: Listener) -> None:
     assert listener.notifier.sent == 4
 
 
-def test_a_name_that_the_kernel_would_look_up_needs_no_notification(listener: Listener) -> None:
+def test_an_uncached_or_expired_name_needs_no_notification(listener: Listener) -> None:
     """A notification needs the directory's lock, for which two mounts that both create files would wait in turn."""
     listener.notifier.invalidate_entry(9, b"new")
     listener.now_s += 60
@@ -224,7 +229,7 @@ def test_a_directory_is_contended_for_a_while_after_a_change(listener: Listener)
     assert not listener.dentries.is_contended(9)
 
 
-def test_a_rename_takes_the_lifetime_along_even_before_its_reply(listener: Listener) -> None:
+def test_a_renamed_entry_counts_as_cached_even_before_the_reply(listener: Listener) -> None:
     table, old, new = listener.dentries, (9, b"a"), (10, b"c")
     table.before_rename(old, new)
     assert list(table.cached_names(10) or ()) == [b"c"]
@@ -233,7 +238,7 @@ def test_a_rename_takes_the_lifetime_along_even_before_its_reply(listener: Liste
     assert [(table.get(*place) or [None])[0] for place in (old, new, (9, b"b"))] == [None, 21, 20]
 
 
-def test_the_table_shrinks_when_the_kernel_evicts_inodes(listener: Listener) -> None:
+def test_the_dentry_table_shrinks_when_the_kernel_evicts_inodes(listener: Listener) -> None:
     many = range(1000, 50_000)
     listener.nodes.add_all(many)
     listener.dentries.add(10, [(b"%d" % ino, attr(ino)) for ino in many], 3600)
@@ -242,8 +247,10 @@ def test_the_table_shrinks_when_the_kernel_evicts_inodes(listener: Listener) -> 
 
 
 @pytest.mark.parametrize("tracks_names", [True, False])
-async def test_names_that_could_only_be_dropped_are_left_to_expire(tracks_names: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Dropping a name would detach the mounts on it. So the acknowledgement waits."""
+async def test_without_expire_support_the_acknowledgement_waits_for_the_ttl_of_names(
+    tracks_names: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The only alternative is to drop the names, which would detach the mounts on them."""
     waits: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -271,25 +278,23 @@ def test_the_queue_of_untracked_names_is_bounded(monkeypatch: pytest.MonkeyPatch
     listener.ours.close()
 
 
-def test_an_inode_that_the_kernel_is_about_to_get_is_invalidated_when_it_has_it(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its caller has not yet processed the answer with the old attributes."""
+def test_an_invalidation_is_retried_until_the_kernel_has_the_inode(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller that looked up the inode has not yet processed the reply with the old attributes."""
     send, failures = listener.channel.send, [OSError(errno.ENOENT, "")] * 3
 
-    def late(message: bytes) -> None:
+    def failing_send(message: bytes) -> None:
         if failures:
             raise failures.pop()
         send(message)
 
-    monkeypatch.setattr(listener.channel, "send", late)
+    monkeypatch.setattr(listener.channel, "send", failing_send)
     monkeypatch.setattr(notify, "CACHED_S", 60)
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_inode(9, data=False)
     assert listener.messages(1) == [notify.inval_inode(9, data=True)]
 
 
-def test_the_end_of_the_mount_ends_the_thread(listener: Listener) -> None:
+def test_closing_the_notifier_stops_its_threads(listener: Listener) -> None:
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_inode(9, data=True)
     assert listener.messages(2)
@@ -300,8 +305,8 @@ def test_the_end_of_the_mount_ends_the_thread(listener: Listener) -> None:
     assert not listener.notifier.names.thread.is_alive()
 
 
-def test_a_descriptor_of_its_own() -> None:
-    listener = Listener()  # closes the one that the notifier was given
+def test_the_notifier_uses_and_closes_its_own_descriptor() -> None:
+    listener = Listener()  # closes the descriptor that it passed to the notifier
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_inode(9, data=True)
     assert listener.messages(2)
@@ -311,7 +316,7 @@ def test_a_descriptor_of_its_own() -> None:
 
 
 def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Listener) -> None:
-    """After a stat of a moved directory, the program's next lookup in the former parent took a second."""
+    """Regression: after a stat of a moved directory, the program's next lookup in the former parent took a second."""
     listener.dentries.remove(9, b"a")
     listener.notifier.start(expires_names=True)
     with listener.notifier.former_names.wake, pytest.raises(StopIteration):  # the thread cannot write meanwhile
@@ -320,7 +325,10 @@ def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Lis
 
 
 async def test_the_drop_of_a_former_name_overtakes_blocked_notifications(listener: Listener) -> None:
-    """They waited for the lock of the lookup that waited for the drop. It gave up after a second, and `stat` gave ESTALE."""
+    """Regression: the notifications waited for the lock of a lookup, which in turn waited for the drop.
+
+    The lookup timed out after a second, and `stat` failed with ESTALE.
+    """
     unblocked = threading.Event()
     listener.notifier.names.put("blocked", (b"late" for _ in range(1) if unblocked.wait(DEADLINE_S)))
     listener.notifier.start(expires_names=True)
@@ -332,7 +340,9 @@ async def test_the_drop_of_a_former_name_overtakes_blocked_notifications(listene
 
 
 async def test_an_acknowledgement_waits_for_the_drop_of_a_former_name(listener: Listener) -> None:
-    """The name had left the table, so its invalidation queued nothing, and the other mount's rename returned too early."""
+    """Regression: the name had left the table, so its invalidation queued nothing, and the other mount's rename returned too
+    early.
+    """
     listener.notifier.start(expires_names=True)
     with listener.notifier.former_names.wake:  # the thread cannot write meanwhile
         await listener.notifier.drop_former_name(20, (9, b"a"), locked=9)
@@ -342,33 +352,33 @@ async def test_an_acknowledgement_waits_for_the_drop_of_a_former_name(listener: 
         await wait
 
 
-def looking_port(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """The kernel has the directories 20 and 21 as `a` and `b` in 9."""
+def port_with_directories(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Return a mock route context whose kernel knows the directories 20 and 21 as `a` and `b` in 9."""
     monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
     listener.dentries.add(9, [(b"a", attr(20)), (b"b", attr(21))], 0.0)
     return Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier, moved={})
 
 
-async def test_a_lookup_that_a_rename_has_overtaken_spares_the_new_name(
+async def test_a_lookup_overtaken_by_a_rename_does_not_drop_the_new_name(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It took the new name for the former one. The drop detached the mounts below the directory."""
+    """Regression: the lookup mistook the new name for the former one, and its drop detached the mounts below the directory."""
 
     async def answer_late(*_: object) -> Attr:
         listener.dentries.renamed((9, b"a"), (10, b"a"), exchanged=False)
         return attr(20)
 
-    port = looking_port(listener, monkeypatch)
+    port = port_with_directories(listener, monkeypatch)
     port.operations.names.lookup = answer_late
     await routes.routes(0)[Opcode.LOOKUP].call(port, 9, SimpleNamespace(name=b"a"), Mock())
     assert not listener.notifier.former_names.queued
 
 
-async def test_a_name_that_gets_another_moved_directory_during_the_drop(
+async def test_a_lookup_drops_the_former_name_of_each_moved_directory_that_it_finds(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second one kept its former name, of which the driver then knew nothing."""
-    port = looking_port(listener, monkeypatch)
+    """Regression: a directory that moved to the name during the first drop kept its former name, unknown to the driver."""
+    port = port_with_directories(listener, monkeypatch)
     port.operations.names.lookup.side_effect = [attr(20), attr(21), attr(21)]
     assert (await routes.routes(0)[Opcode.LOOKUP].call(port, 10, SimpleNamespace(name=b"c"), Mock())).ino == 21
     assert list(listener.notifier.former_names.queued) == [(9, b"a"), (9, b"b")]
@@ -377,14 +387,14 @@ async def test_a_name_that_gets_another_moved_directory_during_the_drop(
 async def test_a_rename_during_the_drop_of_a_former_name_keeps_its_new_name(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The repeated lookup took the newest name for another former one."""
+    """Regression: the repeated lookup mistook the newest name for another former name."""
     places = iter([(9, b"a"), (11, b"newest"), (10, b"c")])
 
     def lookup(*_: object) -> Attr:
         listener.dentries.moved(20, next(places))
         return attr(20)
 
-    port = looking_port(listener, monkeypatch)
+    port = port_with_directories(listener, monkeypatch)
     port.operations.names.lookup = lookup
     await routes.routes(0)[Opcode.LOOKUP].call(port, 10, SimpleNamespace(name=b"c"), Mock())
     assert list(listener.notifier.former_names.queued) == [(9, b"a")]

@@ -1,4 +1,4 @@
-"""The protocol tables say what the kernel's C header says: sizes, offsets and numbers, asked of a C compiler."""
+"""The protocol tables match the kernel's C header. A C compiler supplies the sizes, offsets and constants."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.full
 
 HEADER = Path("/usr/include/linux/fuse.h")
 
-#: layout, C struct, the C fields that the layout's fields are. A blank name: the layout ends before the struct does.
+#: (layout, C struct, the C names of the layout's fields)
 STRUCTS = [
     (p.IN_HEADER, "fuse_in_header", "len opcode unique nodeid uid gid pid total_extlen"),
     (p.OUT_HEADER, "fuse_out_header", "len error unique"),
@@ -70,7 +70,7 @@ STRUCTS = [
     (p.NOTIFY_STORE_OUT, "fuse_notify_store_out", "nodeid offset size"),
     (p.NOTIFY_INVAL_ENTRY_OUT, "fuse_notify_inval_entry_out", "parent namelen flags"),
 ]
-#: layouts that are a struct's beginning; what follows is put behind them
+#: Layouts that cover only the beginning of a struct. The rest is appended separately.
 HEADS = [
     (p.INIT_IN, "fuse_init_in", "major minor max_readahead flags"),
     (p.SETXATTR_IN, "fuse_setxattr_in", "size flags"),
@@ -96,42 +96,46 @@ CONSTANTS = {
 
 def offsets(layout: struct.Struct) -> list[tuple[int, int]]:
     """(offset, size) of every field of a layout."""
-    found, at = [], 0
+    fields, at = [], 0
     for count, kind in re.findall(r"(\d*)([a-zA-Z])", layout.format):
         width = struct.calcsize("<" + kind)
         for _ in range(int(count or 1)):
             if kind != "x":
-                found.append((at, width))
+                fields.append((at, width))
             at += width
-    return found
+    return fields
 
 
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, int]:
-    """What the C compiler makes of the header, for every expression that the tests ask about."""
+    """The value of each C expression that the tests use, as compiled against the header."""
     require("gcc")
     if not HEADER.exists():
         pytest.skip(f"no {HEADER}; it comes with linux-libc-dev")
     text = HEADER.read_text()
-    asked = []
+    expressions = []
     for _, name, fields in STRUCTS + HEADS:
-        asked.append(f"sizeof(struct {name})")
+        expressions.append(f"sizeof(struct {name})")
         for field in fields.split():
-            asked += [f"offsetof(struct {name}, {field})", f"sizeof(((struct {name} *)0)->{field})"]
-    asked += ["offsetof(struct fuse_entry_out, attr)", "offsetof(struct fuse_attr_out, attr)", "sizeof(struct fuse_entry_out)"]
-    asked += ["FUSE_NAME_OFFSET", "FUSE_NAME_OFFSET_DIRENTPLUS", "offsetof(struct fuse_init_in, flags2)"]
-    asked += [name for name in CONSTANTS if re.search(rf"\b{name}\b[^*\n]*(=|\s\(|\s\d)", text)]
-    lines = "".join(f'printf("%s\\t%llu\\n", "{a}", (unsigned long long)({a}));\n' for a in asked)
+            expressions += [f"offsetof(struct {name}, {field})", f"sizeof(((struct {name} *)0)->{field})"]
+    expressions += [
+        "offsetof(struct fuse_entry_out, attr)",
+        "offsetof(struct fuse_attr_out, attr)",
+        "sizeof(struct fuse_entry_out)",
+    ]
+    expressions += ["FUSE_NAME_OFFSET", "FUSE_NAME_OFFSET_DIRENTPLUS", "offsetof(struct fuse_init_in, flags2)"]
+    expressions += [name for name in CONSTANTS if re.search(rf"\b{name}\b[^*\n]*(=|\s\(|\s\d)", text)]
+    lines = "".join(f'printf("%s\\t%llu\\n", "{a}", (unsigned long long)({a}));\n' for a in expressions)
     source = tmp_path_factory.mktemp("layouts") / "ask.c"
     source.write_text(f"#include <stdio.h>\n#include <stddef.h>\n#include <linux/fuse.h>\nint main(void) {{\n{lines}}}\n")
     program = source.with_suffix("")
     subprocess.run(["gcc", "-w", "-o", program, source], check=True)
-    said = subprocess.run([program], check=True, capture_output=True, text=True).stdout
-    return {name: int(value) for name, value in (line.split("\t") for line in said.splitlines())}
+    output = subprocess.run([program], check=True, capture_output=True, text=True).stdout
+    return {name: int(value) for name, value in (line.split("\t") for line in output.splitlines())}
 
 
 @pytest.mark.parametrize(("layout", "name", "fields"), STRUCTS, ids=[row[1] for row in STRUCTS])
-def test_a_layout_is_the_struct(answers: dict[str, int], layout: struct.Struct, name: str, fields: str) -> None:
+def test_each_layout_matches_its_c_struct(answers: dict[str, int], layout: struct.Struct, name: str, fields: str) -> None:
     assert layout.size == answers[f"sizeof(struct {name})"]
     places = offsets(layout)[: len(fields.split())]
     assert places == [
@@ -140,13 +144,17 @@ def test_a_layout_is_the_struct(answers: dict[str, int], layout: struct.Struct, 
 
 
 @pytest.mark.parametrize(("layout", "name", "fields"), HEADS, ids=[row[1] for row in HEADS])
-def test_a_head_is_the_beginning_of_the_struct(answers: dict[str, int], layout: struct.Struct, name: str, fields: str) -> None:
-    wanted = [(answers[f"offsetof(struct {name}, {f})"], answers[f"sizeof(((struct {name} *)0)->{f})"]) for f in fields.split()]
-    assert offsets(layout) == wanted
+def test_each_partial_layout_matches_the_start_of_its_c_struct(
+    answers: dict[str, int], layout: struct.Struct, name: str, fields: str
+) -> None:
+    expected = [
+        (answers[f"offsetof(struct {name}, {f})"], answers[f"sizeof(((struct {name} *)0)->{f})"]) for f in fields.split()
+    ]
+    assert offsets(layout) == expected
     assert layout.size <= answers[f"sizeof(struct {name})"]
 
 
-def test_what_follows_a_head_lies_where_the_kernel_looks(answers: dict[str, int]) -> None:
+def test_data_after_a_partial_layout_is_at_the_kernels_offset(answers: dict[str, int]) -> None:
     assert answers["offsetof(struct fuse_entry_out, attr)"] == p.ENTRY_OUT_HEAD.size
     assert answers["offsetof(struct fuse_attr_out, attr)"] == p.ATTR_OUT_HEAD.size
     assert answers["sizeof(struct fuse_entry_out)"] == p.ENTRY_OUT_BYTES == p.ENTRY_OUT_HEAD.size + p.FUSE_ATTR.size
@@ -157,12 +165,12 @@ def test_what_follows_a_head_lies_where_the_kernel_looks(answers: dict[str, int]
     assert p.OUT_HEADER.size == p.OUT_HEADER_BYTES
 
 
-def test_every_number_that_this_header_knows_is_ours(answers: dict[str, int]) -> None:
-    known = {name: value for name, value in CONSTANTS.items() if name in answers}
-    assert {name: answers[name] for name in known} == known
-    assert len(known) > 90, "the header was not read"
+def test_protocol_constants_match_the_kernel_header(answers: dict[str, int]) -> None:
+    in_header = {name: value for name, value in CONSTANTS.items() if name in answers}
+    assert {name: answers[name] for name in in_header} == in_header
+    assert len(in_header) > 90, "the header was not read"
 
 
-def test_our_attributes_begin_with_the_kernels() -> None:
+def test_the_attr_layout_starts_with_fuse_attr() -> None:
     assert offsets(ATTR)[:16] == offsets(p.FUSE_ATTR)
     assert p.FUSE_ATTR.size == FUSE_ATTR_BYTES

@@ -1,4 +1,4 @@
-"""Layouts, the local file of a copy, and its directory: without a mount."""
+"""Passthrough without a mount: file layouts, the local file of a copy, and its directory."""
 
 from __future__ import annotations
 
@@ -26,18 +26,20 @@ SOURCES = st.lists(st.none() | st.tuples(st.integers(1, 2), st.integers(0, 1)), 
 
 
 def layout_of(sources: list[tuple[int, int] | None]) -> FileLayout:
-    """Each source is that of three bytes."""
-    return FileLayout(3 * len(sources), tuple(LayoutExtent(3 * n, 3 * n + 3, *one) for n, one in enumerate(sources) if one))
+    """Return a layout in which each source covers three bytes. None is a hole."""
+    return FileLayout(
+        3 * len(sources), tuple(LayoutExtent(3 * n, 3 * n + 3, *source) for n, source in enumerate(sources) if source)
+    )
 
 
 @pytest.mark.full
 @given(SOURCES, SOURCES)
-def test_the_differences_are_exactly_the_bytes_with_another_source(old, new):
+def test_layout_differences_are_exactly_the_bytes_with_a_different_source(old, new):
     def at(sources, offset):
         return sources[offset // 3] if offset < 3 * len(sources) else None
 
-    found = [offset for start, end in differences(layout_of(old), layout_of(new)) for offset in range(start, end)]
-    assert found == [offset for offset in range(40) if at(old, offset) != at(new, offset)]
+    differing = [offset for start, end in differences(layout_of(old), layout_of(new)) for offset in range(start, end)]
+    assert differing == [offset for offset in range(40) if at(old, offset) != at(new, offset)]
     assert (layout_of(old).digest() == layout_of(new).digest()) == (old == new)
 
 
@@ -93,7 +95,7 @@ def test_only_the_directories_of_dead_mounts_are_removed(home):
     frozen.remove()
 
 
-def test_a_sweep_spares_the_directories_that_no_mount_has_made(home):
+def test_a_sweep_skips_directories_that_no_mount_created(home):
     own, photos = CopyDirectory(new_path(home)), home / "copies" / "photos"
     photos.mkdir(parents=True)
     own.sweep(time.time() + 2 * ABANDONED_S)
@@ -101,7 +103,7 @@ def test_a_sweep_spares_the_directories_that_no_mount_has_made(home):
 
 
 @pytest.mark.full
-def test_an_exposure_skips_the_holes_of_a_copy(home):
+def test_exposing_a_copy_does_not_read_its_holes(home):
     local, far = CopyFile(home / "7", is_new=True), 1000 * SEGMENT_BYTES
     local.write(0, b"first", overrides=False)
     local.write(far + SEGMENT_BYTES - 2, b"across a border", overrides=False)
@@ -131,8 +133,8 @@ def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monk
         for name, flags in (("old", FOR_KERNEL), ("new", os.O_RDONLY | os.O_DIRECT), ("new", os.O_PATH), ("new", os.O_ACCMODE)):
             with pytest.raises(PermissionError):
                 register(name, flags)
-        with descriptors.connect(home / BROKER_SOCKET, 60) as line:
-            line.sendall(b"x")
+        with descriptors.connect(home / BROKER_SOCKET, 60) as connection:
+            connection.sendall(b"x")
         assert register("new", FOR_KERNEL) == 5
         client.unregister(5)
         if not os.geteuid():
@@ -142,7 +144,7 @@ def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monk
     assert registrar.mock_calls == [mock.call.register(mock.ANY), mock.call.unregister(5)]
 
 
-def test_a_broker_without_descriptors_pauses_and_then_goes_on(home, monkeypatch):
+def test_a_broker_out_of_descriptors_backs_off_and_recovers(home, monkeypatch):
     monkeypatch.setattr("keelfs.fuseclient.passthrough.broker._REQUEST_S", 60)
     tries_s = []
 

@@ -25,21 +25,21 @@ from keelfs.fuseclient.takeover.status import STATUS_FILE, HolderState, HolderSt
 
 
 def contents(path: Path) -> list[tuple[int, bytes, bytes]]:
-    with contextlib.closing(Slots(path)) as found:
-        return [(record.kind, record.head, found.data(record.slot)) for record in found.load()]
+    with contextlib.closing(Slots(path)) as file:
+        return [(record.kind, record.head, file.data(record.slot)) for record in file.load()]
 
 
-def test_records_of_every_size_come_back_in_order(tmp_path: Path) -> None:
+def test_records_of_every_size_are_loaded_in_order(tmp_path: Path) -> None:
     sizes = [1 << 20, 0, *(17 * 2**k + more for k in (3, 4, 8, 15) for more in (-26, -25, -24))]
-    wanted = [(1 + at, b"head", os.urandom(size)) for at, size in enumerate(sizes)]
+    expected = [(1 + at, b"head", os.urandom(size)) for at, size in enumerate(sizes)]
     with contextlib.closing(Slots(tmp_path / "j")) as file:
-        for order, (kind, head, data) in enumerate(wanted):
+        for order, (kind, head, data) in enumerate(expected):
             file.drop(file.put(99, order, b"", bytes(len(data))))
             file.put(kind, order, head, data)
-    assert contents(tmp_path / "j") == wanted
+    assert contents(tmp_path / "j") == expected
 
 
-def test_a_trimmed_slab_serves_another_size(tmp_path: Path) -> None:
+def test_a_trimmed_slab_is_reused_for_another_record_size(tmp_path: Path) -> None:
     with contextlib.closing(Slots(tmp_path / "j")) as file:
         for slot in [file.put(1, 1, b"", b"\xff" * (1 << 20)) for _ in range(10)]:
             file.drop(slot)
@@ -49,7 +49,7 @@ def test_a_trimmed_slab_serves_another_size(tmp_path: Path) -> None:
     assert contents(tmp_path / "j") == [(2, b"small", b"")]
 
 
-def test_a_full_file_is_whole_again_when_the_missing_records_are_dropped(
+def test_records_are_valid_again_once_the_one_that_did_not_fit_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_space(*_: int) -> None:
@@ -66,7 +66,7 @@ def test_a_full_file_is_whole_again_when_the_missing_records_are_dropped(
 
 
 @pytest.mark.parametrize("at", range(0, 28, 3))
-def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
+def test_a_corrupted_record_is_detected(tmp_path: Path, at: int) -> None:
     with contextlib.closing(Slots(tmp_path / "j")) as file:
         slot = file.put(1, 1, b"head", b"data")
     with (tmp_path / "j").open("r+b") as file:
@@ -107,7 +107,7 @@ def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Pat
         giving.join()
 
 
-def test_a_hostile_status_file_is_no_status(tmp_path: Path) -> None:
+def test_a_hostile_status_file_is_ignored(tmp_path: Path) -> None:
     write_status(tmp_path, status := HolderStatus(HolderState.SERVING, takeovers=2))
     assert read_status(tmp_path) == status
     (path := tmp_path / STATUS_FILE).rename(tmp_path / "other")
@@ -117,7 +117,7 @@ def test_a_hostile_status_file_is_no_status(tmp_path: Path) -> None:
         path.unlink()
 
 
-def test_a_directory_in_place_of_the_status_costs_no_descriptor(tmp_path: Path) -> None:
+def test_a_directory_in_place_of_the_status_file_leaks_no_descriptor(tmp_path: Path) -> None:
     (tmp_path / "status.json").mkdir()
     assert read_status(tmp_path) is None
     assert not [fd for fd in Path("/proc/self/fd").iterdir() if Path(os.path.realpath(fd)) == tmp_path / "status.json"]
@@ -137,8 +137,8 @@ def test_a_state_directory_that_another_user_can_write_is_refused(
     assert not os.listdir(tmp_path)
 
 
-@pytest.mark.parametrize("asked", ["holder", "control", "mounter"])
-def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path, asked: str) -> None:
+@pytest.mark.parametrize("socket_name", ["holder", "control", "mounter"])
+def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path, socket_name: str) -> None:
     unused: Any = None
     holder = Holder(HolderPlan(tmp_path, unused, tmp_path / "mnt", "1"), unused)
     with contextlib.ExitStack() as stack:
@@ -146,7 +146,7 @@ def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path
             stack.enter_context(descriptors.listen(tmp_path / name)) for name in ("holder", "control", "mounter")
         )
         holder._fd, holder._listeners = 0, [giving, control]  # noqa: SLF001
-        stack.enter_context(descriptors.connect(tmp_path / asked, 60))
+        stack.enter_context(descriptors.connect(tmp_path / socket_name, 60))
         stack.enter_context(mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "no descriptors")))
         began_s = time.monotonic()
         holder._wait(0)  # noqa: SLF001

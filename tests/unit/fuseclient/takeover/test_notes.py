@@ -31,9 +31,9 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
     """Each call returns the records of the next worker."""
 
     def records() -> TakeoverRecords:
-        found = open_records(tmp_path, continues=True)
-        stack.callback(found.slots.close)
-        return found
+        opened = open_records(tmp_path, continues=True)
+        stack.callback(opened.slots.close)
+        return opened
 
     open_records(tmp_path, continues=False).slots.close()
     with ExitStack() as stack:
@@ -86,12 +86,12 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     top.meta.url.volume, client.files.root, client.files.check_lease = "top", 100, lambda: None
     top.operations.attributes.getattr = client.operations.attributes.getattr = lambda ino, _: attr_of(ino)
     junctions = Junctions(AttachedVolumes(top, AsyncMock(return_value=client), tree_of(reopen())))
-    found = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
+    parent = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
     await junctions.volumes.close()
-    assert found == attr_of(5)
+    assert parent == attr_of(5)
 
 
-def test_the_notes_of_inodes_are_bounded_and_keep_those_in_use(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notes_of_inode_volumes_are_bounded_and_keep_the_inodes_in_use(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.fuseclient.takeover.tree.HOMES_MAX", 16)
     opened, referenced, shown_again, *others = inodes = range(1024, 100 * 1024, 1024)
     tree = tree_of(reopen())
@@ -103,9 +103,9 @@ def test_the_notes_of_inodes_are_bounded_and_keep_those_in_use(reopen: Reopen, m
         first.homes.add(ino, first.named("v"))
     assert all(first.homes.of(ino).name == "v" for ino in inodes)
     second = AttachedVolumes(MagicMock(), AsyncMock(), tree_of(reopen()))
-    known = {ino for ino in inodes if second.homes.of(ino).name == "v"}
-    assert len(known) <= 16
-    assert known >= {opened, referenced, shown_again, others[-1]}
+    remembered = {ino for ino in inodes if second.homes.of(ino).name == "v"}
+    assert len(remembered) <= 16
+    assert remembered >= {opened, referenced, shown_again, others[-1]}
 
 
 @pytest.mark.parametrize("lost", ["records", "session"])
@@ -126,7 +126,7 @@ async def test_a_loss_is_reported_once_after_a_second_crash(
     assert tree_of(reopen()).of_volume("v").records.changes.loss_slot is None
 
 
-def test_the_inodes_that_were_read_last_until_their_volume_closes(reopen: Reopen) -> None:
+def test_the_set_of_cached_inodes_survives_takeovers_until_its_volume_closes(reopen: Reopen) -> None:
     first, second = NumberSet(), NumberSet()
     reopen().add("a").cached.attach(first)
     for ino in (5, 6, 5000, 1 << 60):

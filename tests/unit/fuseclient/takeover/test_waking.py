@@ -1,4 +1,4 @@
-"""A worker dies while it wakes an expired session. The next one finds the session open, and must still know of the expiry."""
+"""A worker dies while it wakes an expired session. Its successor finds the session open, but must still learn of the expiry."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ async def worker(
 ) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
     records = open_records(directory, continues=continues)
     url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
-    made = WorkerSession(records.top, url, "mount", is_on_trial=continues and is_on_trial)
+    session = WorkerSession(records.top, url, "mount", is_on_trial=continues and is_on_trial)
     with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
-        yield records.top, made
-        killed.setattr(made.session, "end", lambda error, go_on: None)
+        yield records.top, session
+        killed.setattr(session.session, "end", lambda error, go_on: None)
         await asyncio.sleep(0)  # its stream starts
-        killed.setattr(made.meta.receiver, "connected", False)  # so it does not detach
-        await made.meta.close()
+        killed.setattr(session.meta.receiver, "connected", False)  # so it does not detach
+        await session.meta.close()
 
 
 @pytest.mark.parametrize("has_answer", [False, True])
-async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp_path: Path, has_answer: bool) -> None:
+async def test_a_crash_while_waking_a_session_does_not_hide_its_expiry(tmp_path: Path, has_answer: bool) -> None:
     async with serving(tmp_path / "server") as harness:
         sessions = harness.server.leader_state.sessions
         async with worker(tmp_path, harness, continues=False) as (records, first):
@@ -55,17 +55,17 @@ async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp
             if has_answer:
                 await second.attach()
             else:
-                search, found = second.meta.dialer.search, []
+                search, connections = second.meta.dialer.search, []
 
                 async def unanswered(**options: Any) -> None:
-                    found.append(await search(**options))
+                    connections.append(await search(**options))
                     await asyncio.Event().wait()
 
                 second.meta.dialer.search = unanswered
                 attaching = asyncio.create_task(second.attach())
-                await until(lambda: found, "the session to wake")
+                await until(lambda: connections, "the session to wake")
                 attaching.cancel()
-                found[0].stream.abort()
+                connections[0].stream.abort()
 
         async with worker(tmp_path, harness, continues=True) as (records, third):
             await third.attach()
@@ -75,7 +75,7 @@ async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp
             assert commit.seen == SEEN
 
 
-async def test_a_successor_gives_up_the_writers_of_a_session_that_has_lost_changes(tmp_path: Path) -> None:
+async def test_a_successor_drops_the_write_handles_of_a_session_that_lost_changes(tmp_path: Path) -> None:
     reading, writing = 0x100, 0x202
     async with serving(tmp_path / "server") as source, worker(tmp_path, source, continues=False) as (records, first):
         await first.attach()

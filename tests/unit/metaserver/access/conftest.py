@@ -1,4 +1,4 @@
-"""The server with two tenants that the tests of hostile neighbours use."""
+"""A server with two tenants, for the tests of hostile neighbors."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.unit.metaserver.access.neighbourhood import LEASES, Street
 async def street(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Street]:
     monkeypatch.setattr(table, "LEASE_S", 3600)  # these tenants send no heartbeats, so a busy machine would cost them leases
     async with secured(tmp_path) as site:
-        one = Street()
-        await one.build(site)
+        scene = Street()
+        await scene.build(site)
         await site.grant("bob", path=b"homework")
-        async with one.eve(**LEASES) as one.hostile, intrude(site, "bob", subdir=b"homework", **LEASES) as one.bob:
-            yield one
+        async with scene.eve(**LEASES) as scene.hostile, intrude(site, "bob", subdir=b"homework", **LEASES) as scene.bob:
+            yield scene

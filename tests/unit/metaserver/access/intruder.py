@@ -19,7 +19,10 @@ KINDS = {field.message_type.name: field.name for field in pb.Request.DESCRIPTOR.
 
 
 class Intruder:
-    """One connection. `notes`: all notifications so far. `end`: how the server has ended the stream, if it has."""
+    """One connection of the hostile client.
+
+    `notes` has all notifications so far. `end` is the server's `End` message, or None while the stream is open.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -43,7 +46,7 @@ class Intruder:
         return frame
 
     async def ask(self, message: Any, **fields: Any) -> pb.Response:
-        """The answer to one request. Raises EOFError if the stream ends first."""
+        """Send one request and return its response. Raises EOFError if the stream closes first."""
         kind, number = KINDS[message.DESCRIPTOR.name], next(self.numbers)
         request = pb.Request(**{"id": number, "seq": number * (kind in wire.CHANGES), kind: message} | fields)
         self.send(requests=[request.SerializeToString()])

@@ -1,4 +1,4 @@
-"""Tenants side by side on one server, of whom one is hostile."""
+"""Two tenants on one server, one of which is hostile."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AS_USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
 
 
 class Scene:
-    """eve has a grant for /home, which is `own`. /homework, which is `other`, is not hers."""
+    """A volume with two trees. The tenant eve has a grant for /home (`own`), but not for /homework (`other`)."""
 
     site: Site
     admin: Peer
@@ -48,7 +48,7 @@ class Scene:
 
 
 class Street(Scene):
-    """`hostile` is a stream of eve, and `bob` one of the tenant of /homework."""
+    """A scene with both tenants connected: `hostile` is eve's stream, and `bob` is the stream of the tenant of /homework."""
 
     hostile: Intruder
     bob: Intruder
@@ -61,8 +61,8 @@ class Street(Scene):
 
 
 async def lease(*holders: Intruder, ino: int = 0) -> None:
-    for one in holders:
-        assert (await one.ask(pb.AcquireLease(ino=ino or one.attached.root, entries_max=9))).lease.ino
+    for holder in holders:
+        assert (await holder.ask(pb.AcquireLease(ino=ino or holder.attached.root, entries_max=9))).lease.ino
 
 
 async def journal(holder: Intruder, message: Any, **fields: int) -> pb.Response:
@@ -72,4 +72,4 @@ async def journal(holder: Intruder, message: Any, **fields: int) -> pb.Response:
 async def recalls(holder: Intruder) -> list[int]:
     await holder.ask(pb.Confirm())
     notes, holder.notes = holder.notes, []
-    return [target_of(one.recall) for one in notes if one.HasField("recall")]
+    return [target_of(note.recall) for note in notes if note.HasField("recall")]

@@ -29,8 +29,8 @@ def mutate(rng: random.Random, message: Any, inodes: list[int]) -> None:
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.message_type:
-            for one in value if field.is_repeated else [value]:
-                mutate(rng, one, inodes)
+            for submessage in value if field.is_repeated else [value]:
+                mutate(rng, submessage, inodes)
         elif rng.random() < 0.25:
             choices = {
                 field.TYPE_FIXED64: inodes,
@@ -53,12 +53,14 @@ async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(
         async with secured(tmp_path_factory.mktemp("round")) as site:
             scene = await Scene().build(site, trash_days=(seed + as_user) % 2)
             await site.grant("eve", path=b"home", **AS_USER if as_user else {})
-            one, other = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
+            tree, other_tree = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
             async with scene.eve() as eve:
                 first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first_id
                 for number in range(first, first + 10):
-                    for message in rng.sample(list((requests_about(one, other, number) | other_requests(one)).values()), 50):
-                        mutate(rng, message, [*one, *other, *scene.other, 0, 2**64 - 1])
+                    for message in rng.sample(
+                        list((requests_about(tree, other_tree, number) | other_requests(tree)).values()), 50
+                    ):
+                        mutate(rng, message, [*tree, *other_tree, *scene.other, 0, 2**64 - 1])
                         assert (await eve.ask(message)).errno != errno.EIO, message
             assert not invariants.check(site.server.store)
 
@@ -69,17 +71,17 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
         after = site.server.store.index_applied
         await scene.admin.create(b"evil", scene.own.dir)
         await admin.ok("Admin.RemoveTree", volume="vol", path=b"home/dir")
-        assert "/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path="home", after=after)]
+        assert "/home/dir/evil" in [change.path for change in await changes(admin, volume="vol", path="home", after=after)]
 
 
-async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:
+async def test_a_read_only_mirror_cannot_overwrite_a_position_or_claim_admin_limits(tmp_path: Path) -> None:
     async with secured(tmp_path, sessions_max=4) as site, line(site.client("good")) as good, line(site.client("bad")) as bad:
         scene = await Scene().build(site)
         await site.grant("good", Role.MIRROR)
         await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)
         await good.ok("Mirror.Report", cluster="c1", admins="127.0.0.1:1", index=1, now_ns=1)
         await bad("Mirror.Report", cluster="c1", admins="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
-        assert [one.node for one in positions.all_positions(site.server.store)] == ["good"]
+        assert [position.node for position in positions.all_positions(site.server.store)] == ["good"]
         admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
         await site.client("bad").peer(relayed=True, on_behalf=admin)
         with pytest.raises(Disconnected, match="limit of 2 sessions"):

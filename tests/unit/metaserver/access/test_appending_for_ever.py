@@ -1,4 +1,4 @@
-"""A mount that may only append makes room in a full chunk, and cannot alter a byte by that."""
+"""An append-only mount may compact a full chunk to make room, but cannot use compaction to alter the data."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ SLICES_MAX = 16
 class Log:
     """A file to which eve may only append: by her grant's mode, or by the file's flag."""
 
-    async def build(self, site: Site, url: str, stack: AsyncExitStack, why: str) -> Log:
+    async def build(self, site: Site, url: str, stack: AsyncExitStack, restriction: str) -> Log:
         self.site, self.stack = site, stack
         self.store = stack.enter_context(closing(open_store(url)))
         volume = await site.admin.make_volume(store=url, block_bytes=BLOCK, inline_bytes=100)
@@ -50,7 +50,7 @@ class Log:
         admin = await site.admin.peer()
         home = await mkdir(admin, b"home")
         self.ino = ino_of(await admin.change(mknod=pb.MkNod(parent=home, name=b"log", mode=0o100666)))
-        if why == "flag":
+        if restriction == "flag":
             ino_of(await admin.change(set_flags=pb.SetFlags(ino=self.ino, flags=APPEND)))
             self.eve = await site.mounted("eve", path=b"home", users=(1000,), groups=(100,), squash=True)
         else:
@@ -58,7 +58,7 @@ class Log:
         return self
 
     async def opened(self) -> Any:
-        """The file in a new data path of eve's."""
+        """Open the file in a new client of eve's, which has nothing cached."""
         certs = self.site.certs
         access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
@@ -69,17 +69,17 @@ class Log:
         return path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr))
 
     async def number(self) -> int:
-        """For a checked copy."""
+        """Allocate a slice number that is valid for a copy that the leader checks."""
         first = (await self.eve.change(allocate_ids=pb.AllocateIds(kind=2, count=4096))).first_id
         return next(filter(is_checkable, range(first, first + 4096)))
 
     async def copy(self, data: bytes, number: int = 0) -> pb.CompactChunk:
         """Upload `data`, and describe a compaction that replaces the whole file by it."""
-        number, known = number or await self.number(), await self.service.read_with_owners(self.ino, 0)
+        number, chunk = number or await self.number(), await self.service.read_with_owners(self.ino, 0)
         self.store.put(
             self.names.key(number, 0, len(data)), [block.encode(data, block.BlockId(self.uuid, number, 0, len(data)))]
         )
-        digest = compaction.digest(known.extents)
+        digest = compaction.digest(chunk.extents)
         return pb.CompactChunk(ino=self.ino, slice=number, pos=[0], len=[len(data)], digest=digest, fills=True)
 
 
@@ -91,8 +91,8 @@ async def log(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytes
         yield await Log().build(site, f"file://{tmp_path}/store", stack, request.param)
 
 
-def check_of(m: pb.CompactChunk) -> pb.CheckCopy:
-    return pb.CheckCopy(ino=m.ino, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
+def check_of(compact: pb.CompactChunk) -> pb.CheckCopy:
+    return pb.CheckCopy(ino=compact.ino, slice=compact.slice, pos=compact.pos, len=compact.len, digest=compact.digest)
 
 
 async def append(file: Any, lines: list[bytes]) -> None:
@@ -102,15 +102,15 @@ async def append(file: Any, lines: list[bytes]) -> None:
 
 
 @pytest.mark.full
-async def test_appends_go_on_when_the_chunk_is_full(log: Log) -> None:
-    chance = random.Random(1)
-    lines = [b"inline\n"] + [chance.randbytes(chance.choice((9, 3000, BLOCK + 1))) for _ in range(3 * SLICES_MAX)]
+async def test_appends_continue_when_the_chunk_is_full(log: Log) -> None:
+    rng = random.Random(1)
+    lines = [b"inline\n"] + [rng.randbytes(rng.choice((9, 3000, BLOCK + 1))) for _ in range(3 * SLICES_MAX)]
     await append(await log.opened(), lines)
     assert await contents(await log.opened()) == b"".join(lines)
 
 
 @pytest.mark.full
-async def test_two_appenders_meet_the_limit_together(log: Log) -> None:
+async def test_two_concurrent_appenders_lose_no_data_when_the_chunk_fills(log: Log) -> None:
     lines = [b"%199d\n" % number for number in range(4 * SLICES_MAX)]
     await asyncio.gather(append(await log.opened(), lines[::2]), append(await log.opened(), lines[1::2]))
     assert sorted((await contents(await log.opened())).splitlines(keepends=True)) == lines
@@ -123,8 +123,8 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
     honest = await log.copy(data)
     assert (await eve.change(compact_chunk=honest)).errno == errno.EPERM
     proof = (await eve.read(check_copy=check_of(honest))).proof
-    for at in (0, 7, len(data) - 1):
-        forged = await log.copy(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+    for offset in (0, 7, len(data) - 1):
+        forged = await log.copy(data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :])
         assert (await eve.read(check_copy=check_of(forged))).errno == errno.EPERM
         forged.proof = proof
         assert (await eve.change(compact_chunk=forged)).errno == errno.EAGAIN
@@ -138,7 +138,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
 
 
 @pytest.mark.full
-async def test_the_leader_confirms_no_copy_of_which_a_second_store_may_have_other_bytes(log: Log, tmp_path: Path) -> None:
+async def test_the_leader_refuses_a_copy_that_could_differ_in_a_second_store(log: Log, tmp_path: Path) -> None:
     await append(await log.opened(), [data := os.urandom(500)])
     ordinary, early = await log.copy(data, await log.number() ^ 1), await log.copy(data)
     assert (await log.eve.read(check_copy=check_of(ordinary))).errno == errno.EPERM  # a mirror would sign its upload

@@ -1,4 +1,4 @@
-"""A certificate's last week and its end: warnings, metrics, renewal, and the end of its connections."""
+"""Certificate expiry: warnings in the last week, metrics, renewal, and the closing of connections."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ def files_of(site: Site, name: str) -> ClientTlsFiles:
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    """Ann's certificate expires in six days."""
-    async with secured(tmp_path) as made:
-        await made.admin.make_volume()
-        make_client(made.certs, "ann", days=6)
-        await made.grant("ann")
-        yield made
+    """A secured server with a client ann, whose certificate expires in six days."""
+    async with secured(tmp_path) as new_site:
+        await new_site.admin.make_volume()
+        make_client(new_site.certs, "ann", days=6)
+        await new_site.grant("ann")
+        yield new_site
 
 
 @pytest.fixture
@@ -62,34 +62,39 @@ async def status(site: Site) -> Any:
         return await stub.Status(admin_pb2.StatusRequest())
 
 
-async def logged(watch: CertificateWatch, later_s: float = 0) -> str:
+async def run_check(watch: CertificateWatch, later_s: float = 0) -> str:
+    """Run the watch's check as if `later_s` seconds had passed, and return its log output."""
     with capture_logs() as lines:
         await watch.look(time.time() + later_s)
     return str(lines)
 
 
-async def test_the_warning_is_repeated_until_the_renewal(site: Site, ann: Watched) -> None:
+async def test_the_expiry_warning_repeats_until_the_certificate_is_renewed(site: Site, ann: Watched) -> None:
     meta, watch = ann
     times = (-85 * 86400, 0, 60, REMIND_S + 60)
-    assert ["expires on" in await logged(watch, later_s) for later_s in times] == [False, True, False, True]
+    assert ["expires on" in await run_check(watch, later_s) for later_s in times] == [False, True, False, True]
     [before] = (await status(site)).sessions
     assert before.certificate_expiring
     renew(site.certs / "ann.crt", days=92)
-    await logged(watch)
+    await run_check(watch)
     await until(lambda: meta.attachment.certificate_expires_s > before.certificate_expires_s)
-    assert "expires on" not in await logged(watch, 3 * REMIND_S)
-    assert [(one.session, one.certificate_expiring) for one in (await status(site)).sessions] == [(before.session, False)]
+    assert "expires on" not in await run_check(watch, 3 * REMIND_S)
+    assert [(session.session, session.certificate_expiring) for session in (await status(site)).sessions] == [
+        (before.session, False)
+    ]
     assert not site.server.policy.refusals
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("mistake", ["another CA", "another name"])
-async def test_wrong_files_do_not_end_a_connection_that_works(site: Site, ann: Watched, tmp_path: Path, mistake: str) -> None:
+async def test_wrong_certificate_files_do_not_close_a_working_connection(
+    site: Site, ann: Watched, tmp_path: Path, mistake: str
+) -> None:
     meta, watch = ann
     wrong = make_client(make_ca(tmp_path / "other").parent, "ann") if mistake == "another CA" else site.certs / "admin.crt"
     for suffix in (".crt", ".key"):
         shutil.copy(wrong.with_suffix(suffix), site.certs / f"ann{suffix}")
-    assert ["keeping the connection" in await logged(watch) for _ in range(2)] == [True, False]
+    assert ["keeping the connection" in await run_check(watch) for _ in range(2)] == [True, False]
     assert meta.connected
 
 
@@ -99,14 +104,14 @@ async def test_a_mount_reconnects_when_a_ca_is_removed_but_not_when_one_is_added
     before = (site.certs / "ca.crt").read_bytes()
     add_ca(site.certs)
     for _ in range(2):
-        await logged(watch)
+        await run_check(watch)
     assert (meta.connected, meta.connector.reconnects) == (True, 0)
     (site.certs / "ca.crt").write_bytes(before)
-    await logged(watch)
+    await run_check(watch)
     await until(lambda: meta.connector.reconnects)
 
 
-async def test_connections_end_when_their_certificate_expires(site: Site) -> None:
+async def test_connections_close_when_their_certificate_expires(site: Site) -> None:
     other, expiring = await site.admin.peer(), await site.client("ann").peer()
     site.server.policy.trust.clock = lambda: expiring.attached.certificate_expires_s
     host, port = site.admin.admin.split(":")
@@ -119,7 +124,9 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
 
 
 @pytest.mark.full
-async def test_requests_fail_from_the_expiry_to_the_renewal(site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_fail_until_an_expired_certificate_is_renewed(
+    site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
     meta, _ = ann
     monkeypatch.setattr("keelfs.client.session.connector.DENIALS", 1)
     renew(site.certs / "ann.crt", days=1, clock=lambda: time.time() - 2 * 86400)
@@ -138,21 +145,21 @@ def token(site: Site) -> str:
 
 
 @pytest.mark.full
-async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_path: Path) -> None:
-    new, tls, file = add_ca(site.certs), ClientTlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
+async def test_tokens_cause_no_expiry_warning_and_are_refused_once_their_ca_is_dropped(site: Site, tmp_path: Path) -> None:
+    new_ca, tls, file = add_ca(site.certs), ClientTlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
     file.touch(0o600)
     file.write_text(token(site))
     access = ConnectionSecurity(tls, token=TokenSource.of_file(file))
     meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.admin.listen}/vol"), "test", access=access)
     watch = CertificateWatch(meta, tls, access.token)
     thieves = [await Peer(site.admin.listen, tls.current()).attach(token=token(site)), await site.admin.peer()]
-    assert "expires on" not in await logged(watch)
-    assert not any(one.certificate_expiring for one in (await status(site)).sessions)
+    assert "expires on" not in await run_check(watch)
+    assert not any(session.certificate_expiring for session in (await status(site)).sessions)
     reissue(site.certs)
     file.write_text(token(site))
-    await logged(watch)
+    await run_check(watch)
     await until(lambda: meta.connector.reconnects)
-    assert [one.certificate.ca for one in site.server.leader_state.sessions].count(new) == 1
+    assert [session.certificate.ca for session in site.server.leader_state.sessions].count(new_ca) == 1
     drop_ca(site.certs)
     for thief in thieves:
         assert "no longer trusted" in (await thief.ending())[2]
@@ -161,15 +168,15 @@ async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_pat
 
 
 @pytest.mark.full
-async def test_a_command_that_runs_for_long_uses_the_new_ca(site: Site) -> None:
+async def test_a_long_running_command_picks_up_a_new_ca(site: Site) -> None:
     client = AdminClient(site.admin.admin, tls=files_of(site, "admin"))
     await asyncio.to_thread(client.status)
-    new = add_ca(site.certs)
+    new_ca = add_ca(site.certs)
     reissue(site.certs)
     with capture_logs() as lines:
         drop_ca(site.certs)
         await until(lambda: "admin port was refused" in str(lines))
-    assert (await asyncio.to_thread(client.status)).cas_trusted == [new]
+    assert (await asyncio.to_thread(client.status)).cas_trusted == [new_ca]
     client.close()
 
 
@@ -205,4 +212,8 @@ async def test_a_mount_warns_before_its_grant_expires(site: Site, ann: Watched) 
     meta, watch = ann
     await site.grant("ann", expires_s=int(time.time()) + 86400)
     await until(lambda: meta.terms.expires_s)
-    assert ["the grant expires on" in await logged(watch, later_s) for later_s in (-7 * 86400, 0, 60)] == [False, True, False]
+    assert ["the grant expires on" in await run_check(watch, later_s) for later_s in (-7 * 86400, 0, 60)] == [
+        False,
+        True,
+        False,
+    ]

@@ -1,4 +1,4 @@
-"""What a message costs once it is decoded is bounded before it is decoded, on every port (protos/decoding.py)."""
+"""Every port bounds a message's decoded size by counting its fields before decoding it (protos/decoding.py)."""
 
 from __future__ import annotations
 
@@ -56,17 +56,17 @@ def field(number: int, contents: bytes) -> bytes:
 
 
 def commit(slices: int, number: int = 1) -> bytes:
-    """A request with so many empty slices."""
+    """Encode a `CommitSlices` request with `slices` empty slices."""
     head = pb.Request(id=number, seq=number).SerializeToString()
     return head + field(pb.Request.COMMIT_SLICES_FIELD_NUMBER, field(2, b"") * slices)
 
 
 class _Heap(ctypes.Structure):
-    _fields_ = [(f"_{at}", ctypes.c_size_t) for at in range(10)]
+    _fields_ = [(f"_{index}", ctypes.c_size_t) for index in range(10)]
 
 
 def allocated() -> int:
-    """The bytes that malloc has handed out, by mallinfo2(3). tracemalloc does not see those of protobuf."""
+    """Return the bytes allocated by malloc, from mallinfo2(3). tracemalloc does not see protobuf's allocations."""
     mallinfo = ctypes.CDLL(None).mallinfo2
     mallinfo.restype = _Heap
     heap = mallinfo()
@@ -103,16 +103,16 @@ def test_a_request_with_too_many_fields_is_refused(shape: str) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\x0b" * MANY + b"\x0c" * MANY, b"\x08" + b"\x80" * (1 << 20), commit(1)[:-1], b"\x08"])
-def test_groups_and_broken_fields_are_refused(raw: bytes) -> None:
+def test_protobuf_groups_and_malformed_fields_are_refused(raw: bytes) -> None:
     with pytest.raises(DecodeError):
         decoding.check(pb.Request, raw)
 
 
-def test_the_count_stops_at_the_limit() -> None:
+def test_field_counting_stops_at_the_limit() -> None:
     class Watched(bytes):
-        def __getitem__(self, at: Any) -> Any:
-            assert at < 3 * MANY
-            return super().__getitem__(at)
+        def __getitem__(self, index: Any) -> Any:
+            assert index < 3 * MANY
+            return super().__getitem__(index)
 
     with pytest.raises(decoding.TooManyFields):
         decoding.check(pb.Request, Watched(commit(4_000_000)))
@@ -120,7 +120,7 @@ def test_the_count_stops_at_the_limit() -> None:
 
 @pytest.mark.full
 @given(st.binary(max_size=60))
-def test_any_bytes_are_counted_or_refused(raw: bytes) -> None:
+def test_the_field_count_handles_arbitrary_bytes(raw: bytes) -> None:
     wire.identify(raw)
     try:
         assert decoding.check(pb.Request, raw) <= len(raw) // 2  # which is why short messages skip the count
@@ -130,78 +130,96 @@ def test_any_bytes_are_counted_or_refused(raw: bytes) -> None:
 
 def message_types() -> Iterator[Any]:
     for path in sorted((ROOT / "protos").glob("*.proto")):
-        waiting = list(importlib.import_module(f"keelfs.protos.{path.stem}_pb2").DESCRIPTOR.message_types_by_name.values())
-        for one in waiting:
-            waiting += [nested for nested in one.nested_types if not nested.GetOptions().map_entry]
-            yield one
+        pending = list(importlib.import_module(f"keelfs.protos.{path.stem}_pb2").DESCRIPTOR.message_types_by_name.values())
+        for descriptor in pending:
+            pending += [nested for nested in descriptor.nested_types if not nested.GetOptions().map_entry]
+            yield descriptor
 
 
-def costly(one: Any, count: int) -> bytes:
-    """A field many times, so that each occurrence needs new memory."""
-    if one.message_type is not None and one.message_type.GetOptions().map_entry:
-        is_text = one.message_type.fields[0].type == FieldDescriptor.TYPE_STRING
-        return b"".join(field(one.number, field(1, b"%d" % at) if is_text else b"\x08" + varint(at)) for at in range(count))
-    if one.message_type is not None:
-        others = [other for other in one.containing_oneof.fields if other is not one] if one.containing_oneof else []
-        rival = next((field(other.number, b"") for other in others if other.message_type), b"")
-        return (field(one.number, b"") + rival) * count
-    if one.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING):
-        return (field(one.number, b"x") + UNKNOWN) * count
-    return field(one.number, bytes(16 * count)) if is_repeated(one) else b""
+def encode_worst_case(descriptor: Any, count: int) -> bytes:
+    """Encode a field `count` times, in such a way that decoding allocates memory for each occurrence."""
+    if descriptor.message_type is not None and descriptor.message_type.GetOptions().map_entry:
+        is_text = descriptor.message_type.fields[0].type == FieldDescriptor.TYPE_STRING
+        return b"".join(
+            field(descriptor.number, field(1, b"%d" % index) if is_text else b"\x08" + varint(index)) for index in range(count)
+        )
+    if descriptor.message_type is not None:
+        others = (
+            [other for other in descriptor.containing_oneof.fields if other is not descriptor]
+            if descriptor.containing_oneof
+            else []
+        )
+        sibling_field = next((field(other.number, b"") for other in others if other.message_type), b"")
+        return (field(descriptor.number, b"") + sibling_field) * count
+    if descriptor.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING):
+        return (field(descriptor.number, b"x") + UNKNOWN) * count
+    return field(descriptor.number, bytes(16 * count)) if is_repeated(descriptor) else b""
 
 
 @pytest.mark.full
-def test_no_field_of_any_message_costs_more_than_is_assumed() -> None:
-    tried = 0
+def test_no_field_decodes_to_more_memory_than_the_limit_assumes() -> None:
+    expanding_fields = 0
     for kind in map(GetMessageClass, message_types()):
-        for one in kind.DESCRIPTOR.fields:
-            if raw := costly(one, 1025) if is_repeated(one) or one.containing_oneof else b"":
+        for descriptor in kind.DESCRIPTOR.fields:
+            if raw := encode_worst_case(descriptor, 1025) if is_repeated(descriptor) or descriptor.containing_oneof else b"":
                 before, message = allocated(), kind.FromString(raw)
-                spent, fields = allocated() - before, decoding.check(kind, raw)
-                assert spent <= fields * decoding.FIELD_BYTES + 2 * len(raw) + (64 << 10), one.full_name
-                tried += spent > len(raw)
+                allocated_bytes, fields = allocated() - before, decoding.check(kind, raw)
+                assert allocated_bytes <= fields * decoding.FIELD_BYTES + 2 * len(raw) + (64 << 10), descriptor.full_name
+                expanding_fields += allocated_bytes > len(raw)
                 del message
-    assert tried > 200
+    assert expanding_fields > 200
 
 
-def full(kind: Any, **fields: Any) -> Any:
-    """A message in which every single number and string is set."""
+def filled_message(kind: Any, **fields: Any) -> Any:
+    """Build a message of type `kind` with every singular scalar field set. `fields` overrides or adds values."""
     values = {FieldDescriptor.CPPTYPE_BOOL: True, FieldDescriptor.CPPTYPE_STRING: b"x" * 100}
-    plain = [one for one in kind.DESCRIPTOR.fields if one.message_type is None and not is_repeated(one)]
-    return kind(**{one.name: values.get(one.cpp_type, 2**31 - 1) for one in plain} | fields)
+    plain = [
+        descriptor for descriptor in kind.DESCRIPTOR.fields if descriptor.message_type is None and not is_repeated(descriptor)
+    ]
+    return kind(**{descriptor.name: values.get(descriptor.cpp_type, 2**31 - 1) for descriptor in plain} | fields)
 
 
 @pytest.mark.full
-def test_the_largest_legal_messages_pass() -> None:
+def test_the_largest_legal_messages_pass_the_field_limit() -> None:
     groups, places = [2**32 - 1] * wire.GROUPS_MAX, [2**32 - 1] * wire.PLACES_MAX
-    cred, piece, many = full(pb.Cred, groups=groups), full(pb.NewSlice), [LARGEST] * wire.OPEN_INODES_MAX
-    file = full(pb.CreateFile, data=piece, cred=full(pb.Cred, groups=groups[:50]))
-    copies = [full(pb.CopiedRange)] * repack.EXTENTS_MAX
+    cred, piece, numbers = filled_message(pb.Cred, groups=groups), filled_message(pb.NewSlice), [LARGEST] * wire.OPEN_INODES_MAX
+    file = filled_message(pb.CreateFile, data=piece, cred=filled_message(pb.Cred, groups=groups[:50]))
+    copies = [filled_message(pb.CopiedRange)] * repack.EXTENTS_MAX
     operations = {
-        "create_file": full(pb.CreateFile, data=piece, cred=cred),
-        "run": full(pb.Run, steps=[full(pb.Request, create_file=file)] * STEPS_MAX),
-        "commit_slices": full(pb.CommitSlices, slices=[piece] * wire.SLICES_MAX),
-        "compact_chunk": full(pb.CompactChunk, pos=places, len=places),
-        "repack": full(pb.Repack, copies=copies, inodes=many[: repack.CHUNKS_MAX], chunks=places[: repack.CHUNKS_MAX]),
-        "allocate_ids": full(pb.AllocateIds, returned=many[: wire.RETURNED_MAX]),
+        "create_file": filled_message(pb.CreateFile, data=piece, cred=cred),
+        "run": filled_message(pb.Run, steps=[filled_message(pb.Request, create_file=file)] * STEPS_MAX),
+        "commit_slices": filled_message(pb.CommitSlices, slices=[piece] * wire.SLICES_MAX),
+        "compact_chunk": filled_message(pb.CompactChunk, pos=places, len=places),
+        "repack": filled_message(
+            pb.Repack, copies=copies, inodes=numbers[: repack.CHUNKS_MAX], chunks=places[: repack.CHUNKS_MAX]
+        ),
+        "allocate_ids": filled_message(pb.AllocateIds, returned=numbers[: wire.RETURNED_MAX]),
     }
-    requests = [full(pb.Request, expected_inodes=many, **{kind: one}) for kind, one in operations.items()]
+    requests = [
+        filled_message(pb.Request, expected_inodes=numbers, **{kind: operation}) for kind, operation in operations.items()
+    ]
     for message in (
         *requests,
-        full(pb.ClientFrame, requests=[b"x"] * wire.REQUESTS_MAX, released=many, attach=full(pb.Attach, open_inodes=many)),
-        full(admin_pb2.RemoveTreeRequest, groups=groups),
-        full(admin_pb2.RestoreRequest, moves=[full(admin_pb2.RestoreMove)] * trash_admin.MOVES_MAX),
-        raft_pb2.Repair(changes=[full(raft_pb2.KeyChange)] * repair.CHANGES_MAX),
+        filled_message(
+            pb.ClientFrame,
+            requests=[b"x"] * wire.REQUESTS_MAX,
+            released=numbers,
+            attach=filled_message(pb.Attach, open_inodes=numbers),
+        ),
+        filled_message(admin_pb2.RemoveTreeRequest, groups=groups),
+        filled_message(admin_pb2.RestoreRequest, moves=[filled_message(admin_pb2.RestoreMove)] * trash_admin.MOVES_MAX),
+        raft_pb2.Repair(changes=[filled_message(raft_pb2.KeyChange)] * repair.CHANGES_MAX),
     ):
         decoding.check(type(message), message.SerializeToString())
-    assert [wire.identify(one.SerializeToString()) for one in requests] == [(2**31 - 1, kind) for kind in operations]
+    assert [wire.identify(request.SerializeToString()) for request in requests] == [(2**31 - 1, kind) for kind in operations]
 
 
 # --- the ports ----------------------------------------------------------------------------------------------------------
 
-#: Those that decode without the count, and how often. Only bytes that no client or tenant has chosen may be added here.
+#: The files that decode without counting fields first, and in how many places.
+#: Add a file only if no client or tenant controls the bytes that it decodes.
 UNCOUNTED = {
-    # the own log and changelog, whose entries were checked before they got there
+    # the node's own log and changelog, whose entries were checked before they got there
     "keelfs/protocol/wire.py": 1,
     "metaserver/admin/change_descriptions.py": 2,
     "metaserver/changelog/log.py": 1,
@@ -224,21 +242,21 @@ UNCOUNTED = {
     "protos/packed_entries.py": 1,
     # authenticated with the recovery key
     "metaserver/backup/archive.py": 1,
-    # after the count
+    # decodes after it has counted the fields
     "protos/decoding.py": 1,
 }
 #: Everything that listens on a port for protobuf messages, or could.
 SERVERS = ("metaserver", "raft", "protos", "keelfs/protocol", "keelfs/csi", "keelfs/gateway", "keelfs/dashboard")
 
 
-def test_no_server_decodes_without_the_count() -> None:
-    found: Counter[str] = Counter()
+def test_no_server_decodes_untrusted_bytes_without_counting_fields() -> None:
+    decode_calls: Counter[str] = Counter()
     for path in (path for folder in SERVERS for path in (ROOT / folder).rglob("*.py") if "_pb2" not in path.name):
         text = path.read_text()
-        found[str(path.relative_to(ROOT))] = len(re.findall(r"\.(?:Parse|Merge)?FromString\b", text))
+        decode_calls[str(path.relative_to(ROOT))] = len(re.findall(r"\.(?:Parse|Merge)?FromString\b", text))
         assert not re.search(r"grpc(\.aio)?\.server\(", text) or "decoding.NO_COMPRESSION" in text, path
         assert "request_deserializer" not in text or path.name == "decoding.py" or "decoding.deserializer(" in text, path
-    assert +found == UNCOUNTED
+    assert +decode_calls == UNCOUNTED
 
 
 @pytest.mark.full
@@ -250,12 +268,12 @@ async def test_four_million_empty_fields_end_the_stream(site: Site, where: str) 
 
 
 @pytest.mark.full
-async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) -> None:
+async def test_the_requests_of_a_frame_are_not_all_decoded_at_once(site: Site) -> None:
     async with intrude(site, "eve") as eve:
         before, peak, answers = allocated(), 0, list[int]()
         eve.send(requests=[commit(16_000, number) for number in range(1, 101)])  # 140 MiB when they are decoded
         while len(answers) < 100:
-            answers += [one.errno for one in (await eve.receive()).responses]
+            answers += [response.errno for response in (await eve.receive()).responses]
             peak = max(peak, allocated() - before)
     assert set(answers) == {errno.EROFS}
     assert peak < 48 << 20
@@ -263,30 +281,30 @@ async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) ->
 
 @pytest.mark.full
 async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader put it back each time, and decoded it again for ever."""
+    """Regression: the leader requeued such a request in every turn, and decoded it again forever."""
     peer, decode, decoded = await site.mounted("writer"), wire.decode_request, list[bytes]()
     lane = site.server.leader_state.sessions.get(peer.attached.session).stream.lane
 
-    def slowly(raw: bytes) -> pb.Request:
+    def decode_slowly(raw: bytes) -> pb.Request:
         decoded.append(raw)
         if len(decoded) < 100:
             lane.ends_s = 0.0
         return decode(raw)
 
-    monkeypatch.setattr(wire, "decode_request", slowly)
+    monkeypatch.setattr(wire, "decode_request", decode_slowly)
     assert not (await peer.create(b"f")).errno
     assert len(decoded) < 100
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("in_run", [False, True])
-async def test_the_groups_of_a_change_count_towards_its_weight(
+async def test_supplementary_groups_count_toward_the_weight_of_a_change(
     site: Site, monkeypatch: pytest.MonkeyPatch, in_run: bool
 ) -> None:
     peer, leader, weights = await site.mounted("writer"), site.server.leader_state, list[int]()
     share, submit = leader.sessions.get(peer.attached.session).stream.lane.share, leader.writes.submit
     monkeypatch.setattr(
-        leader.writes, "submit", lambda *given, **options: (weights.append(share.writes), submit(*given, **options))
+        leader.writes, "submit", lambda *args, **options: (weights.append(share.writes), submit(*args, **options))
     )
     cred = pb.Cred(groups=[1000] * wire.GROUPS_MAX)
     change = {"mkdir": pb.MkDir(parent=peer.root, name=b"d", cred=cred)}
@@ -295,10 +313,10 @@ async def test_the_groups_of_a_change_count_towards_its_weight(
 
 
 @pytest.mark.full
-async def test_the_admin_port_counts_fields_and_inflates_nothing(site: Site) -> None:
+async def test_the_admin_port_limits_fields_and_refuses_compression(site: Site) -> None:
     eve = site.client("eve")
-    async with channel(eve.admin, eve.credentials) as opened:
-        call: Any = opened.unary_unary("/keelfs.admin.v1.Admin/OwnGrants")
+    async with channel(eve.admin, eve.credentials) as grpc_channel:
+        call: Any = grpc_channel.unary_unary("/keelfs.admin.v1.Admin/OwnGrants")
         await call(UNKNOWN * decoding.FIELDS_MAX)
         with pytest.raises(grpc.aio.AioRpcError, match="more than 32768 fields"):
             await call(UNKNOWN * MANY)
@@ -308,16 +326,16 @@ async def test_the_admin_port_counts_fields_and_inflates_nothing(site: Site) -> 
         await admin.ok("Admin.Status")
 
 
-async def test_the_csi_socket_counts_fields(tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_the_csi_socket_refuses_too_many_fields(tmp_path_factory: pytest.TempPathFactory) -> None:
     path = tmp_path_factory.mktemp("s") / "s"
-    async with csi_serving.serving(path, lambda server: None), grpc.aio.insecure_channel(f"unix:{path}") as opened:
-        call: Any = opened.unary_unary("/csi.v1.Identity/GetPluginInfo")
+    async with csi_serving.serving(path, lambda server: None), grpc.aio.insecure_channel(f"unix:{path}") as grpc_channel:
+        call: Any = grpc_channel.unary_unary("/csi.v1.Identity/GetPluginInfo")
         await call(UNKNOWN)
         with pytest.raises(grpc.aio.AioRpcError, match="more than 32768 fields"):
             await call(UNKNOWN * MANY)
 
 
-def test_the_peer_port_counts_fields() -> None:
+def test_the_peer_port_refuses_too_many_fields() -> None:
     ping = peer_pb2.Frame(ping=peer_pb2.Ping(id=1)).SerializeToString()
     peer_wire.decode(ping * 2)
     with pytest.raises(peer_wire.WireError):
@@ -325,26 +343,28 @@ def test_the_peer_port_counts_fields() -> None:
 
 
 @pytest.mark.full
-async def test_a_link_counts_fields_and_its_sender_stays_below_the_limit() -> None:
-    transport, own = (
+async def test_a_proxy_link_limits_fields_and_its_sender_stays_below_the_limit() -> None:
+    transport, proxy_link = (
         Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0}),
         link.ProxyLink(pytest.fail),
     )
-    own.connection_made(transport)
+    proxy_link.connection_made(transport)
     for _ in range(10_000):
-        own.send(confirm=link_pb2.Empty())
+        proxy_link.send(confirm=link_pb2.Empty())
     await asyncio.sleep(0)
     frames = [call.args[0][4:] for call in transport.write.call_args_list[1:]]
     assert [len(link_pb2.LinkFrame.FromString(raw).items) for raw in frames] == [4096, 4096, 1808]
-    largest = link_pb2.LinkItem(id=1, open=full(link_pb2.Open, certificate=full(link_pb2.Certificate, roots=[b"a", b"b"])))
+    largest = link_pb2.LinkItem(
+        id=1, open=filled_message(link_pb2.Open, certificate=filled_message(link_pb2.Certificate, roots=[b"a", b"b"]))
+    )
     assert 4096 * decoding.check(link_pb2.LinkItem, largest.SerializeToString()) + (3 << 20) // 16 <= link.FIELDS_MAX
-    own.data_received(MAGIC + framed(frames[0]))
-    assert own.is_open
-    own.data_received(framed(frames[0] * 33))
-    assert not own.is_open
+    proxy_link.data_received(MAGIC + framed(frames[0]))
+    assert proxy_link.is_open
+    proxy_link.data_received(framed(frames[0] * 33))
+    assert not proxy_link.is_open
 
 
-def test_the_webhook_counts_values_but_not_the_text_of_strings() -> None:
+def test_the_webhook_limits_json_values_but_ignores_brackets_in_strings() -> None:
     long = ['\\"[{,' * 100_000, "\\"]
     assert webhook._parsed(json.dumps(long).encode()) == long  # noqa: SLF001
     for many in (["\\", *[[]] * 100_000], [""] * 200_000):

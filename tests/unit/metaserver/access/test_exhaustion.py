@@ -53,13 +53,15 @@ async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.Mo
     sizes, submit = [], log_of(site).submit
     async with intrude(site, "eve") as eve:
         monkeypatch.setattr(log_of(site), "submit", lambda payload, *rest: (sizes.append(len(payload)), submit(payload, *rest)))
-        for seq, raw in enumerate([cancel + unknown, cancel * 1000, *(one.SerializeToString() for one in requests)], 100):
+        for seq, raw in enumerate(
+            [cancel + unknown, cancel * 1000, *(request.SerializeToString() for request in requests)], 100
+        ):
             eve.send(requests=[pb.Request(id=seq, seq=seq).SerializeToString() + raw])
             await eve.ask(pb.CancelLock())
     assert max(sizes) < 200
 
 
-async def test_an_inline_slice_brings_no_unused_bytes(site: Site) -> None:
+async def test_an_inline_slice_with_unused_bytes_is_refused(site: Site) -> None:
     async with intrude(site, "eve") as eve:
         number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         file = ino_of(await eve.ask(pb.Create(parent=eve.attached.root, name=b"f")))
@@ -69,24 +71,24 @@ async def test_an_inline_slice_brings_no_unused_bytes(site: Site) -> None:
 
 
 async def test_a_revocation_takes_effect_when_the_log_is_full(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    full, soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
+    log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
     async with line(site.admin) as admin, intrude(site, "eve") as eve:
         with monkeypatch.context() as patched:
-            patched.setattr(log_of(site), "submit", lambda _payload, _hint, done: soon(done, full))
+            patched.setattr(log_of(site), "submit", lambda _payload, _hint, done: call_soon(done, log_full))
             assert "in effect at this leader" in (await admin("Admin.RevokeGrant", name="eve")).text
             with pytest.raises(EOFError, match="denied"):
                 await eve.ask(pb.GetAttr(ino=eve.attached.root))
-        async with intrude(site, "eve") as again:
-            assert "has no grant" in (await again.ended()).detail
+        async with intrude(site, "eve") as new_connection:
+            assert "has no grant" in (await new_connection.ended()).detail
         await admin.ok("Admin.RevokeGrant", name="eve")
     await site.grant("eve")
-    async with intrude(site, "eve") as again:
-        assert again.end is None
+    async with intrude(site, "eve") as new_connection:
+        assert new_connection.end is None
 
 
 @pytest.mark.parametrize("limits", [PortLimits(openings=4), PortLimits(opening_bytes=31_000)], ids=["number", "memory"])
 @pytest.mark.parametrize("differs", ["certificate", "address"])
-async def test_anonymous_openings_displace_only_each_other(tmp_path: Path, limits: PortLimits, differs: str) -> None:
+async def test_anonymous_pending_connections_evict_only_each_other(tmp_path: Path, limits: PortLimits, differs: str) -> None:
     make_missing(tmp_path, "bob", ["server"], ["127.0.0.1"])
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca.crt")
     server.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
@@ -111,8 +113,8 @@ async def test_anonymous_openings_displace_only_each_other(tmp_path: Path, limit
             (await connect(anonymous))[1].write(first[:10_000])
         await until(lambda: listener.counts()[2] > 29_000, "the anonymous bytes")
         await connect(anonymous)
-        held = listener.counts()[2]
+        buffered_bytes = listener.counts()[2]
         honest.write(first[:5000])
-        await until(lambda: listener.counts()[2] != held, "the honest bytes")
+        await until(lambda: listener.counts()[2] != buffered_bytes, "the honest bytes")
         honest.write(first[5000:])
         assert STARTING.detail.encode() in await reader.read(), "its first frame was handled"

@@ -1,4 +1,4 @@
-"""Grants as values, in the state, and as the policy chooses among them (invariants A1, A4)."""
+"""Grants: validation, storage in the state, and how the policy selects one (invariants A1, A4)."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from tests.kit.logs import capture_logs
 from tests.kit.state_in_memory import MemoryStore
 
 IDS = st.lists(st.integers(0, 3), min_size=1, unique=True).map(tuple)
-WHO = (
+USER_LIMITS = (
     st.just(((), (), False)) | st.tuples(IDS, IDS, st.just(False)) | st.tuples(IDS.map(lambda ids: ids[:1]), IDS, st.just(True))
 )
 MOUNTS = st.builds(
-    lambda path, mode, who, quotas: Grant("eve", Role.MOUNT, "vol", path, mode, *who, quotas),
-    *(st.sampled_from([b"", b"a\xff\n", b"a\xff\n/b"]), st.sampled_from(Mode), WHO, st.booleans()),
+    lambda path, mode, user_limits, quotas: Grant("eve", Role.MOUNT, "vol", path, mode, *user_limits, quotas),
+    *(st.sampled_from([b"", b"a\xff\n", b"a\xff\n/b"]), st.sampled_from(Mode), USER_LIMITS, st.booleans()),
 )
 JSON = st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=3)
 
@@ -42,30 +42,32 @@ def apply(store: MemoryStore, op: ops.Op) -> ops.Result:
     return machine.apply(store, ops.Entry(1, 0, (ops.Item(0, 0, 0, op),)))[0]
 
 
-def holding(*given: Grant) -> MemoryStore:
+def store_with(*initial_grants: Grant) -> MemoryStore:
     store = MemoryStore()
-    for one in given:
-        assert not apply(store, ops.AddGrant(grants.encode(one))).errno
+    for grant in initial_grants:
+        assert not apply(store, ops.AddGrant(grants.encode(grant))).errno
     return store
 
 
 @pytest.mark.full
 @given(MOUNTS, MOUNTS)
-def test_an_intersection_is_valid_and_no_wider_than_either_side(grant: Grant, limit: Grant) -> None:
-    both = grants.intersect(grant, limit)
-    if both is None:
+def test_the_intersection_of_two_grants_is_valid_and_no_wider_than_either(grant: Grant, limit: Grant) -> None:
+    intersection = grants.intersect(grant, limit)
+    if intersection is None:
         assert set(grant.users).isdisjoint(limit.users) or set(grant.groups).isdisjoint(limit.groups)
         return
-    assert grant_table.of_name(holding(both), "eve") == (both,)
+    assert grant_table.of_name(store_with(intersection), "eve") == (intersection,)
     for side in (grant, limit):
-        assert side.covers("vol", both.path)
-        assert side.mode.includes(both.mode)
-        assert side.quotas >= both.quotas
-        assert not side.users or (set() < set(both.users) <= set(side.users) and set(both.groups) <= set(side.groups))
+        assert side.covers("vol", intersection.path)
+        assert side.mode.includes(intersection.mode)
+        assert side.quotas >= intersection.quotas
+        assert not side.users or (
+            set() < set(intersection.users) <= set(side.users) and set(intersection.groups) <= set(side.groups)
+        )
 
 
 @given(st.sampled_from(Grant.__slots__), JSON)
-def test_any_value_is_refused_or_survives_the_encoding(field: str, value: Any) -> None:
+def test_any_value_of_a_grant_field_is_refused_or_round_trips(field: str, value: Any) -> None:
     grant = None
     with contextlib.suppress(FsError):
         grant = grants.decode(json.dumps({"name": "eve", "role": "mount", "volume": "vol", field: value}))
@@ -78,26 +80,26 @@ def test_any_value_is_refused_or_survives_the_encoding(field: str, value: Any) -
 )
 def test_an_invalid_grant_is_not_stored(wrong: dict[str, Any]) -> None:
     text = json.dumps({"name": "eve", "role": "mount", "volume": "vol"} | wrong)
-    assert apply(holding(), ops.AddGrant(text)).errno == errno.EINVAL
+    assert apply(store_with(), ops.AddGrant(text)).errno == errno.EINVAL
 
 
-def test_the_first_administrator_stays_revoked_and_the_nodes_remain() -> None:
-    store = holding()
+def test_revoking_the_first_admin_leaves_only_the_grants_of_nodes() -> None:
+    store = store_with()
     assert list(grant_table.every(store)) == [grant_table.FIRST_ADMIN]
     assert apply(store, ops.RevokeGrant("admin")).count == 1
     policy = Policy(store, ServerConfig(Path()), NodeTime(int), lambda: ["n1"])
     assert [name for name in ("admin", "n1", "node:n1", "node:n2", "") if policy.grants(RemoteCaller(name))] == ["node:n1"]
 
 
-def test_a_damaged_record_allows_nothing() -> None:
-    store = holding()
+def test_a_damaged_grant_record_allows_nothing() -> None:
+    store = store_with()
     store.put(keys.grants("admin"), b"\x01{")
     assert list(grant_table.every(store)) == []
 
 
 def test_the_grant_with_the_longest_path_applies() -> None:
     wide, narrow = Grant("eve", Role.MOUNT, "*", mode=Mode.READ_ONLY), Grant("eve", Role.MOUNT, "vol", b"a")
-    store = holding(wide, narrow)
+    store = store_with(wide, narrow)
     policy = Policy(store, ServerConfig(Path()), NodeTime(int))
     assert [policy.mount_grant(RemoteCaller("eve"), "vol", path) for path in (b"", b"ab", b"a", b"/a//b")] == [
         wide,
@@ -111,7 +113,7 @@ def test_the_grant_with_the_longest_path_applies() -> None:
         policy.mount_grant(RemoteCaller("eve"), "vol", b"ab")
 
 
-def test_addresses_of_both_families() -> None:
+def test_grant_networks_match_ipv4_and_ipv6_addresses() -> None:
     grant = Grant("eve", Role.ADMIN, networks=("10.1.0.0/16", "fd00::/8"))
     assert all(map(grant.admits, ("10.1.2.3", "::ffff:10.1.2.3", "fd00::1")))
     assert not any(map(grant.admits, ("10.2.0.1", "::1", "")))
@@ -119,7 +121,7 @@ def test_addresses_of_both_families() -> None:
 
 def test_refusals_are_all_counted_and_logged_at_a_bounded_rate() -> None:
     now_s = 0.0
-    policy = Policy(holding(), ServerConfig(Path()), Mock(earliest_s=lambda: now_s))
+    policy = Policy(store_with(), ServerConfig(Path()), Mock(earliest_s=lambda: now_s))
     with capture_logs() as lines:
         for _ in range(1000):
             policy.note_refusal(RemoteCaller("eve"), "unlink", "no")

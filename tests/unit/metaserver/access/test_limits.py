@@ -38,10 +38,10 @@ from tests.unit.metaserver.access.token_site import live, survey
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests call it
-    async with secured(tmp_path, sessions_max=8) as made:
-        await made.admin.make_volume()
-        yield made
+    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests run the survey themselves
+    async with secured(tmp_path, sessions_max=8) as new_site:
+        await new_site.admin.make_volume()
+        yield new_site
 
 
 async def until(condition: Callable[[], Any]) -> None:
@@ -52,34 +52,34 @@ async def until(condition: Callable[[], Any]) -> None:
 
 def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -> Stream:
     """Hand a frame to the leader within this step of the event loop."""
-    session, frame = live(site, peer), pb.ClientFrame(requests=[one.SerializeToString() for one in requests], **fields)
+    session, frame = live(site, peer), pb.ClientFrame(requests=[request.SerializeToString() for request in requests], **fields)
     site.server.leader_state.stream_handler.take(session, session.stream, frame.SerializeToString())
     return session.stream
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:
     outcomes = await asyncio.gather(*[site.client(name).peer() for _ in range(count)], return_exceptions=True)
-    assert all(isinstance(one, Peer) or one.end.reason == "too-many-sessions" for one in outcomes)
-    return [one for one in outcomes if isinstance(one, Peer)]
+    assert all(isinstance(outcome, Peer) or outcome.end.reason == "too-many-sessions" for outcome in outcomes)
+    return [outcome for outcome in outcomes if isinstance(outcome, Peer)]
 
 
 async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> None:
-    done: list[tuple[Lane, float]] = []
-    many, one = (Share(lambda: sum(cost_s for _, cost_s in done), SHARED) for _ in range(2))
-    lanes = [Lane(share, Outbox(), 1, pytest.fail) for share in [many] * 20 + [one]]
+    completed: list[tuple[Lane, float]] = []
+    many_lanes_share, single_lane_share = (Share(lambda: sum(cost_s for _, cost_s in completed), SHARED) for _ in range(2))
+    lanes = [Lane(share, Outbox(), 1, pytest.fail) for share in [many_lanes_share] * 20 + [single_lane_share]]
     lanes[7].stream.recalls = 1
     for lane in lanes:
-        for _ in range(2 if lane.share is many else 100):
-            lane.enqueue(partial(done.append, (lane, 0.01 if lane.share is many else 0.001)))
-    await until(lambda: not one.has_work)
-    served = [lane for lane, _ in done if lane.share is many]
+        for _ in range(2 if lane.share is many_lanes_share else 100):
+            lane.enqueue(partial(completed.append, (lane, 0.01 if lane.share is many_lanes_share else 0.001)))
+    await until(lambda: not single_lane_share.has_work)
+    served = [lane for lane, _ in completed if lane.share is many_lanes_share]
     assert 9 <= len(served) <= 13
     assert served[:4] == [lanes[7], lanes[7], lanes[0], lanes[1]]
-    await until(lambda: len(done) == 140)
+    await until(lambda: len(completed) == 140)
 
 
 @pytest.mark.full
-async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_request_flood_is_throttled_but_lease_renewals_are_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     flooder, victim = await site.mounted("flooder"), await site.mounted("victim")
     ticks = itertools.count()
     session = live(site, flooder)
@@ -88,7 +88,7 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     stream.barrier = live(site, victim).stream.barrier = None  # so that reads wait only for their turns
     renewing: list[Stream] = []
     monkeypatch.setattr(Renewals, "ask", renewing.append)
-    flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
+    flood = [pb.Request(id=number, getattr=pb.GetAttr(ino=flooder.root)) for number in range(2000)]
     deliver(site, flooder, flood[:1000])
     deliver(site, flooder, flood[1000:], renew=True)
     assert len(stream.frame.responses) <= 4 * turns.BURST + 1
@@ -99,13 +99,13 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     await until(lambda: not lane.share.has_work)
     assert stream.lane.share.has_work
     await flooder.until(lambda: len(flooder.order) == len(flood))
-    assert flooder.order == [f"r{one.id}" for one in flood]
+    assert flooder.order == [f"r{request.id}" for request in flood]
     assert stream.lane.share.held_bytes == 0
 
 
 @pytest.mark.parametrize("first_is", ["queued", "a clone", "given up"])
-async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(site: Site, first_is: str) -> None:
-    """The mount got the refusal, although the change took effect."""
+async def test_a_retry_that_the_guard_refuses_gets_the_outcome_of_the_original(site: Site, first_is: str) -> None:
+    """Regression: the mount got the refusal, although the change had taken effect."""
     admin = await site.admin.peer()
     home = ino_of(await admin.change(mkdir=pb.MkDir(parent=admin.root, name=b"home", mode=0o777)))
     source = ino_of(await admin.create(b"source", home))
@@ -126,21 +126,23 @@ async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(
         assert (await eve.ending())[1] == "no-quorum"
     else:
         await eve.until(lambda: len(eve.order) == 3)
-        made = ino_of(await admin.lookup(b"new", home))
-        assert [ino_of(one) for one in eve._answers.values()] == [made] * 3  # noqa: SLF001
+        new_ino = ino_of(await admin.lookup(b"new", home))
+        assert [ino_of(answer) for answer in eve._answers.values()] == [new_ino] * 3  # noqa: SLF001
     assert (await admin.lookup(b"new")).errno == errno.ENOENT
     assert (stream.in_flight, share.writes) == (0, 0)
 
 
 @pytest.mark.full
-async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) -> None:
+async def test_one_frame_cannot_fill_the_write_queue_or_the_reply_buffer(site: Site) -> None:
     flooder, _ = await site.mounted("flooder"), await site.mounted("victim")
     share = live(site, flooder).stream.lane.share
     assert share.allowance == SHARED
     share.allowance = SHARED._replace(turn_s=1000)
     live(site, flooder).stream.lane.throttle.changes_max = 1000  # as after its slow start
     await until(lambda: not share.is_due)
-    journal = [pb.Request(seq=at, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % at)) for at in range(1, 301)]
+    journal = [
+        pb.Request(seq=number, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % number)) for number in range(1, 301)
+    ]
     assert deliver(site, flooder, journal).in_flight == SHARED.writes
     attribute = {
         "ino": ino_of(await flooder.change(seq=301, create=pb.Create(parent=flooder.root, name=b"f"))),
@@ -157,7 +159,7 @@ async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) 
 
 
 @pytest.mark.full
-async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_grants_session_limit_is_enforced_across_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "IDLE_S", 1000)
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
@@ -177,7 +179,7 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.full
-async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:
+async def test_sessions_of_another_grant_do_not_count_toward_the_session_limit(site: Site) -> None:
     await mkdir(await site.admin.peer(), b"team")
     await site.mounted("a", path=b"team")
     await site.mounted("a", sessions=1)
@@ -191,7 +193,7 @@ async def test_a_recalled_mount_may_log_more_changes_at_once() -> None:
     assert lane.may_write
 
 
-async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
+async def test_memory_freed_by_a_closed_stream_wakes_waiting_streams() -> None:
     share = Share(float, SHARED)
     ended, other = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(2))
     ended.hold(turns.SHARE_BYTES_MAX)
@@ -203,7 +205,9 @@ async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
 
 
 @pytest.mark.full
-async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_identity_is_limited_to_half_of_the_sessions_and_few_reconnects(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(attachments, "SPARE_STREAMS", 0)
     monkeypatch.setattr(budgets, "LEASE_S", 0)
     await site.grant("greedy")
@@ -219,7 +223,7 @@ async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site,
     await resume()
 
 
-async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_file_and_lock_limits_span_all_sessions_of_an_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((budgets, "OPEN_MAX"), (budgets, "LOCKS_MAX")):
         monkeypatch.setattr(module, name, 4)
     for module in (open_files, lock_counts):
@@ -228,8 +232,8 @@ async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytes
     numbers = itertools.count()
 
     async def lock(peer: Peer, ino: int) -> int:
-        at = 2 * next(numbers)
-        return (await peer.change(set_lock=pb.SetLock(ino=ino, type=F_WRLCK, first=at, last=at))).errno
+        offset = 2 * next(numbers)
+        return (await peer.change(set_lock=pb.SetLock(ino=ino, type=F_WRLCK, first=offset, last=offset))).errno
 
     for peer in (first, second, other) * 2:
         ino = ino_of(await peer.create(b"%d" % next(numbers)))
@@ -245,24 +249,26 @@ async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytes
     assert not (await second.create(b"again")).errno
 
 
-async def test_only_the_largest_streams_of_an_identity_pay_for_its_excess(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    watching, deaf, modest = await site.mounted("a"), await site.client("a").peer(), await site.client("a").peer()
+async def test_only_the_largest_streams_are_cut_back_when_an_identity_exceeds_a_limit(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watching, backlogged, modest = await site.mounted("a"), await site.client("a").peer(), await site.client("a").peer()
     await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
     await modest.lookup(b"none")
     monkeypatch.setattr(budgets, "WATCHES_MAX", 2)
-    live(site, deaf).stream.lane.buffer(2 * turns.MEMORY_MAX)
+    live(site, backlogged).stream.lane.buffer(2 * turns.MEMORY_MAX)
     await survey(site)
-    assert (await deaf.ending())[2] == OVERFULL.detail
+    assert (await backlogged.ending())[2] == OVERFULL.detail
     await watching.until(lambda: any(note.HasField("watch_ended") for note in watching.notes))
     assert not (await modest.lookup(b"d")).errno
     assert not modest.notes
 
 
-async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_id_allocations_and_unacknowledged_results_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", 1)
     first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
     allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
-    assert [(await one.change(allocate_ids=allocation)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
+    assert [(await peer.change(allocate_ids=allocation)).errno for peer in (first, second, other)] == [0, errno.EAGAIN, 0]
     await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, allocate_ids=allocation))
     assert (await first.ending())[2] == UNACKNOWLEDGED.detail
 
@@ -286,20 +292,24 @@ async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> No
     assert not invariants.check(site.server.leader_state.leasing.lessor.txn)
 
 
-async def test_a_name_gets_half_of_the_admin_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_identity_is_limited_to_half_of_the_admin_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.port.descriptors._ADMIN", PortLimits(settled=4))
     async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
         await site.grant("greedy")
 
         async def connects(name: str) -> bool:
-            own = channel(site.admin.admin, site.client(name).credentials, [("grpc.use_local_subchannel_pool", 1)])
-            call = health_pb2_grpc.HealthStub(await stack.enter_async_context(own)).Check(health_pb2.HealthCheckRequest())
+            new_channel = channel(site.admin.admin, site.client(name).credentials, [("grpc.use_local_subchannel_pool", 1)])
+            call = health_pb2_grpc.HealthStub(await stack.enter_async_context(new_channel)).Check(
+                health_pb2.HealthCheckRequest()
+            )
             return await call.code() != grpc.StatusCode.UNAVAILABLE
 
         assert [await connects(name) for name in ("greedy", "greedy", "greedy", "admin")] == [True, True, False, True]
 
 
-async def test_a_diagnosis_closes_no_session_of_a_full_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_diagnostic_attach_evicts_no_session_from_a_full_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sessions, "IDLE_S", 0)
     async with secured(tmp_path, sessions_max=1) as site:
         await site.admin.make_volume()

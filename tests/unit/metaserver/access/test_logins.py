@@ -23,10 +23,10 @@ VOL = {"volume": "vol"}
 
 @pytest.fixture
 async def site(tmp_path):
-    async with secured(tmp_path) as made:
-        await made.admin.make_volume()
-        await made.grant("ops", Role.OPERATOR)
-        yield made
+    async with secured(tmp_path) as new_site:
+        await new_site.admin.make_volume()
+        await new_site.grant("ops", Role.OPERATOR)
+        yield new_site
 
 
 @asynccontextmanager
@@ -41,7 +41,7 @@ async def mkdir(peer, parent, name):
 
 
 @pytest.mark.full
-async def test_a_login_is_good_only_for_the_calls_of_a_dashboard(site):
+async def test_a_login_allows_only_dashboard_calls(site):
     assert METHODS.keys() >= call_rules.VISITS | call_rules.ACTIONS
     for actions, allowed in ((False, call_rules.VISITS), (True, call_rules.VISITS | call_rules.ACTIONS)):
         async with visiting(site, "admin", actions=actions) as call:
@@ -49,7 +49,7 @@ async def test_a_login_is_good_only_for_the_calls_of_a_dashboard(site):
 
 
 @pytest.mark.full
-async def test_the_grants_of_the_visitor_count_and_not_those_of_the_dashboard(site):
+async def test_dashboard_calls_are_checked_against_the_visitors_grants(site):
     peer = await site.admin.peer()
     await mkdir(peer, peer.root, b"team")
     await site.grant("team", path=b"team", networks=("10.0.0.0/8",))
@@ -64,7 +64,7 @@ async def test_the_grants_of_the_visitor_count_and_not_those_of_the_dashboard(si
     assert site.server.policy.refusals == {"ops": 1, "team": 3}
 
 
-async def test_a_login_needs_a_dashboard_and_a_visitor_needs_a_login(site):
+async def test_a_visitors_call_requires_both_a_login_and_an_authorized_dashboard(site):
     await site.grant("team")
     await site.grant("far", Role.MIRROR)
     for through in ("team", "far", "nobody"):
@@ -79,7 +79,7 @@ async def test_a_login_needs_a_dashboard_and_a_visitor_needs_a_login(site):
 
 @pytest.mark.full
 @pytest.mark.parametrize("end", ["visitor", "ops", "time"])
-async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypatch, end):
+async def test_a_visitors_stream_closes_when_a_grant_is_revoked_or_the_login_expires(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
     await site.grant("visitor", Role.ADMIN)
@@ -95,32 +95,34 @@ async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypa
 
 
 @pytest.mark.full
-async def test_pages_ask_no_mount_for_its_changes_and_list_no_sessions(site, monkeypatch):
+async def test_dashboard_calls_neither_wait_for_leaseholders_nor_list_sessions(site, monkeypatch):
     await site.admin.peer()
-    asked = []
-    monkeypatch.setattr(site.server.leader_state.leases, "answered", lambda wanted: asyncio.sleep(0, asked.append(wanted)))
+    lease_waits = []
+    monkeypatch.setattr(
+        site.server.leader_state.leases, "answered", lambda targets: asyncio.sleep(0, lease_waits.append(targets))
+    )
     async with visiting(site, "admin") as call, line(site.admin) as direct:
         for method in call_rules.VISITS:
-            fields = {one.name for one in METHODS[method].input_type.fields}
+            fields = {field.name for field in METHODS[method].input_type.fields}
             await call.ok(method, **{name: value for name, value in (VOL | {"once": True}).items() if name in fields})
-        assert (asked, list((await call.ok("Admin.Status")).sessions)) == ([], [])
+        assert (lease_waits, list((await call.ok("Admin.Status")).sessions)) == ([], [])
         await direct.ok("Admin.ListVolumes")
-        assert asked
+        assert lease_waits
 
 
-async def test_a_page_reads_only_a_part_of_a_huge_directory(site, monkeypatch):
+async def test_a_dashboard_summary_reads_only_part_of_a_huge_directory(site, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.admin.call.POLLING_ENTRIES", 4)
     monkeypatch.setattr(summaries, "PAGE", 2)
     peer = await site.admin.peer()
     for number in range(10):
         await mkdir(peer, peer.root, b"d%d" % number)
     async with visiting(site, "admin") as call, line(site.admin) as direct:
-        whole, part = [await one.ok("Admin.Summary", **VOL, depth=1, entries=100) for one in (direct, call)]
+        whole, part = [await caller.ok("Admin.Summary", **VOL, depth=1, entries=100) for caller in (direct, call)]
     assert (whole.partial, len(whole.nodes)) == (False, 11)
     assert (part.partial, len(part.nodes), part.nodes[-1].type, part.nodes[-1].dirs) == (True, 6, 0, 6)
 
 
-async def test_the_trash_is_read_in_bounded_steps_and_shows_the_tops_of_trees(site, monkeypatch):
+async def test_recent_trash_is_paged_and_lists_the_roots_of_removed_trees(site, monkeypatch):
     monkeypatch.setattr(recent_trash, "READ_MAX", 4)
     monkeypatch.setattr(recent_trash, "_STEP", 3)
     peer = await site.admin.peer()
@@ -134,10 +136,10 @@ async def test_the_trash_is_read_in_bounded_steps_and_shows_the_tops_of_trees(si
             assert not (await peer.change(rmdir=pb.RmDir(parent=parent, name=name))).errno
 
         async def pages(search):
-            found = [await call.ok("Admin.RecentTrash", **VOL, search=search)]
-            while found[-1].next:
-                found.append(await call.ok("Admin.RecentTrash", **VOL, search=search, start=found[-1].next))
-            return [[one.name for one in page.entries] for page in found]
+            replies = [await call.ok("Admin.RecentTrash", **VOL, search=search)]
+            while replies[-1].next:
+                replies.append(await call.ok("Admin.RecentTrash", **VOL, search=search, start=replies[-1].next))
+            return [[entry.name for entry in page.entries] for page in replies]
 
         tops = await pages(b"")
         assert (len(tops), sum(tops, [])) == (3, [b"tree", b"first"])  # noqa: RUF017

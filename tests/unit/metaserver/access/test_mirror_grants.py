@@ -1,4 +1,4 @@
-"""A source and a mirror with TLS."""
+"""Grants and tokens at a mirror and its source, both with TLS."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ async def mirrored(directory, mode=Mode.READ_WRITE):
         await source.grant("node:m1", Role.MIRROR, mode=mode)
         make_node(source.certs, "m1", ["127.0.0.1"])
         copied(source.admin, directory / "mirror")
-        async with serving(directory / "mirror", volume=False, tls=TlsFiles.of(source.certs, "m1")) as served:
-            copy = Site(served, source.certs)
+        async with serving(directory / "mirror", volume=False, tls=TlsFiles.of(source.certs, "m1")) as harness:
+            copy = Site(harness, source.certs)
             await until(lambda: grant_table.of_name(copy.server.store, "node:server"), "the grant of the source's node")
             try:
                 yield source, copy
@@ -41,7 +41,7 @@ async def mirrored(directory, mode=Mode.READ_WRITE):
                 await copy.close()
 
 
-async def test_a_mount_through_a_mirror_stays_in_its_directory_and_ends_with_its_grant(tmp_path):
+async def test_a_mount_at_a_mirror_is_confined_and_is_closed_when_its_grant_is_revoked(tmp_path):
     async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source, line(copy.admin) as at_mirror:
         root = await source.admin.peer()
         await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))
@@ -55,7 +55,7 @@ async def test_a_mount_through_a_mirror_stays_in_its_directory_and_ends_with_its
         assert source.admin.admin in (await at_mirror("Admin.RevokeGrant", name="bob")).text
         await at_source.ok("Admin.RevokeGrant", name="bob")
         await bob.ending()
-        await until(lambda: all(one.identity != "bob" for one in source.server.leader_state.sessions))
+        await until(lambda: all(session.identity != "bob" for session in source.server.leader_state.sessions))
         await equal(source, copy)
         with pytest.raises(Exception, match="bob has no grant"):
             await copy.client("bob").peer(subdir=b"own")
@@ -86,9 +86,9 @@ async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_i
 
 async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
     async with mirrored(tmp_path, Mode.READ_ONLY) as (source, copy), line(copy.admin) as at_mirror:
-        refused = await at_mirror("Mirror.Promote")
-        assert isinstance(refused, Failure)
-        assert "read-only" in refused.text
+        failure = await at_mirror("Mirror.Promote")
+        assert isinstance(failure, Failure)
+        assert "read-only" in failure.text
         await at_mirror.ok("Mirror.Promote", force=True)
         resources = source.server.resources
         await promotion.fence_if_replaced(resources)  # as after a restart
@@ -102,11 +102,11 @@ async def test_a_switchover_needs_read_write_grants_for_the_nodes_of_both_sites(
     async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
         await source.grant(read_only, Role.MIRROR, mode=Mode.READ_ONLY)
         assert [grant.mode for grant in grant_table.of_name(source.server.store, read_only)] == [Mode.READ_ONLY]
-        refused = await at_source("Mirror.HandOver", cluster=copy.server.cluster_id, store="file:///tmp/east")
-        assert f"{read_only} needs a read-write grant" in refused.text
+        failure = await at_source("Mirror.HandOver", cluster=copy.server.cluster_id, store="file:///tmp/east")
+        assert f"{read_only} needs a read-write grant" in failure.text
 
 
-async def test_a_revoked_token_ends_at_a_mirror(tmp_path):
+async def test_revoking_a_token_closes_its_sessions_at_a_mirror(tmp_path):
     async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
         await source.grant("team")
         await equal(source, copy)
@@ -115,7 +115,7 @@ async def test_a_revoked_token_ends_at_a_mirror(tmp_path):
         peer = await team.peer(token=token)
         await at_source.ok("Admin.RevokeToken", token=token)
         await peer.ending()
-        await until(lambda: all(one.identity != "team/job" for one in source.server.leader_state.sessions))
+        await until(lambda: all(session.identity != "team/job" for session in source.server.leader_state.sessions))
         await equal(source, copy)
         with pytest.raises(Exception, match="was revoked"):
             await team.peer(token=token)

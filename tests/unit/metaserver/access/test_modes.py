@@ -1,4 +1,4 @@
-"""Roles and modes x all operations of the client port, on a real server (invariants A1, A3)."""
+"""Every operation of the client port under every role and mode, on a real server (invariants A1, A3)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.servers.samples import MISSING, mkdir, other_requests, requests_a
 from tests.kit.servers.stream_peer import Peer, ino_of
 from tests.unit.metaserver.access.intruder import KINDS, Intruder, intrude
 
-EVERY = requests_about(MISSING, MISSING, 0) | other_requests(MISSING)
+ALL_REQUESTS = requests_about(MISSING, MISSING, 0) | other_requests(MISSING)
 APPENDS = {
     *(
         "reserve quota",
@@ -44,49 +44,51 @@ OVERWRITES = {
 REFUSED = {Mode.READ_ONLY: APPENDS | OVERWRITES, Mode.APPEND_ONLY: OVERWRITES, Mode.READ_WRITE: set()}
 
 
-def test_the_tables_have_every_operation_of_the_protocol() -> None:
-    assert RULES.keys() == set(KINDS.values()) == {KINDS[one.DESCRIPTOR.name] for one in EVERY.values()}
-    assert EVERY.keys() >= APPENDS | OVERWRITES
+def test_the_access_rules_and_samples_cover_every_operation() -> None:
+    assert RULES.keys() == set(KINDS.values()) == {KINDS[message.DESCRIPTOR.name] for message in ALL_REQUESTS.values()}
+    assert ALL_REQUESTS.keys() >= APPENDS | OVERWRITES
 
 
 async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict[str, tuple[int, bool]]:
-    """The errno of each request on unchanged samples, and whether it has changed the state."""
-    found, changed = {}, True
-    for what in EVERY:
+    """Send each request against an unchanged sample tree. Return, by label, its errno and whether it changed the state."""
+    by_label, changed = {}, True
+    for label in ALL_REQUESTS:
         if changed:
-            there, own = [await sample(admin, b"%d" % admin.seq, home) for _ in range(2)]
+            target, own = [await sample(admin, b"%d" % admin.seq, home) for _ in range(2)]
             number = (await client.ask(pb.AllocateIds(kind=2, count=1))).first_id
-            requests, before = requests_about(there, own, number) | other_requests(there), state(site)
-        answer = await client.ask(requests[what])
+            requests, before = requests_about(target, own, number) | other_requests(target), state(site)
+        answer = await client.ask(requests[label])
         changed = state(site) != before
-        found[what] = answer.errno, changed
-    return found
+        by_label[label] = answer.errno, changed
+    return by_label
 
 
 @pytest.mark.full
-async def test_each_mode_gets_the_answers_of_an_administrator_or_a_refusal_that_changes_nothing(tmp_path: Path) -> None:
+async def test_each_mode_gets_the_admins_result_or_a_refusal_without_effect(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)  # so nothing is reaped in the background
         admin = await site.admin.peer()
         home = await mkdir(admin, b"home")
         async with intrude(site, "admin") as client:
-            usual = await outcomes(site, admin, client, home)
-        assert not {errno.EROFS, errno.EPERM, errno.EOPNOTSUPP} & {code for code, _ in usual.values()}
+            admin_outcomes = await outcomes(site, admin, client, home)
+        assert not {errno.EROFS, errno.EPERM, errno.EOPNOTSUPP} & {code for code, _ in admin_outcomes.values()}
         for mode in Mode:
             await site.grant(mode.value, path=b"home", mode=mode, snapshots=True)
             refusals = (errno.EROFS,) if mode is Mode.READ_ONLY else (errno.EPERM, errno.EOPNOTSUPP)
             async with intrude(site, mode.value, subdir=b"home") as client:
-                found = await outcomes(site, admin, client, home)
-            for what, outcome in found.items():
-                assert outcome in ([(code, False) for code in refusals] if what in REFUSED[mode] else [usual[what]]), (
+                mode_outcomes = await outcomes(site, admin, client, home)
+            for label, outcome in mode_outcomes.items():
+                assert outcome in (
+                    [(code, False) for code in refusals] if label in REFUSED[mode] else [admin_outcomes[label]]
+                ), (
                     mode,
-                    what,
+                    label,
                 )
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("role", [None, Role.OPERATOR, Role.MIRROR])
-async def test_other_roles_get_no_session_and_so_no_operation(tmp_path: Path, role: Role | None) -> None:
+async def test_roles_without_mount_rights_cannot_open_a_session(tmp_path: Path, role: Role | None) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         if role is not None:
@@ -97,7 +99,7 @@ async def test_other_roles_get_no_session_and_so_no_operation(tmp_path: Path, ro
         assert state(site) == before
 
 
-async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: Path) -> None:
+async def test_two_append_only_writes_at_the_same_offset_cannot_overwrite_each_other(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         client = await site.mounted("eve", mode=Mode.APPEND_ONLY)
@@ -105,21 +107,26 @@ async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: 
             ino_of(await client.create(b"f")),
             (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id,
         )
-        both = await client.ask([pb.Request(seq=10 + at, commit_slices=write(file, number + at, b"abc")) for at in range(2)])
-        assert [one.errno for one in both] == [0, errno.EPERM]
+        replies = await client.ask(
+            [pb.Request(seq=10 + index, commit_slices=write(file, number + index, b"abc")) for index in range(2)]
+        )
+        assert [reply.errno for reply in replies] == [0, errno.EPERM]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("uid", [0, 1000])
 async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -> None:
-    """Otherwise a change under a lease could get another result at the server, which would fence the session."""
+    """If they differed, a change under a lease could get a different result at the server, which would fence the session."""
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         client = await site.mounted("eve", users=(uid,), groups=(100, 101), squash=True, snapshots=True)
-        there = await sample(client, b"own", await mkdir(await site.admin.peer(), b"home"))
+        target = await sample(client, b"own", await mkdir(await site.admin.peer(), b"home"))
         guard = site.server.leader_state.sessions.get(client.attached.session).stream.guard
         terms = Terms.parse(client.attached.grant_json)
-        for message in (*requests_about(there, there, 1).values(), *(pb.SetAttr(ino=there.file, valid=n) for n in range(4096))):
+        for message in (
+            *requests_about(target, target, 1).values(),
+            *(pb.SetAttr(ino=target.file, valid=n) for n in range(4096)),
+        ):
             if (kind := KINDS[message.DESCRIPTOR.name]) in wire.CHANGES:
                 at_mount, at_server = pb.Request(**{kind: message}), pb.Request(**{kind: message})
                 for single in at_mount.run.steps or [at_mount]:  # a mount maps each change before it joins a run

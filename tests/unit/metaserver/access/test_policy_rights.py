@@ -1,4 +1,4 @@
-"""Which tenants may change policies, and what they learn of others'."""
+"""Which tenants may change policies, and what they can learn about the policies of other tenants."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WEAKER = {"no-quotas": {"quotas": False}, "user": {"users": (7,), "groups": (7,)
 
 
 @pytest.mark.full
-async def test_a_tenant_gains_nothing_by_a_policy(tmp_path, monkeypatch):
+async def test_policies_give_a_tenant_no_rights_beyond_its_grant(tmp_path, monkeypatch):
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)
         peer = await site.admin.peer()
@@ -23,12 +23,12 @@ async def test_a_tenant_gains_nothing_by_a_policy(tmp_path, monkeypatch):
             top = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name, mode=0o777)))
             ino_of(await peer.change(mkdir=pb.MkDir(parent=top, name=b"d", mode=0o777)))
 
-        async def ask(who, method, path, **fields):
-            async with line(site.client(who)) as call:
+        async def ask(identity, method, path, **fields):
+            async with line(site.client(identity)) as call:
                 return await call(f"Admin.{method}", volume="vol", path=path, **fields)
 
-        async def may_set(who, path, policy="exempt"):
-            return not is_denied(await ask(who, "SetPolicy", path, policy=policy))
+        async def may_set(identity, path, policy="exempt"):
+            return not is_denied(await ask(identity, "SetPolicy", path, policy=policy))
 
         for name, terms in (WEAKER | {"full": {}}).items():
             await site.grant(name, **{"path": b"own", "quotas": True} | terms)
@@ -39,21 +39,21 @@ async def test_a_tenant_gains_nothing_by_a_policy(tmp_path, monkeypatch):
         assert await may_set("admin", b"", "remove unused=1d")
         assert not await may_set("full", b"own/d")
         await ask("admin", "RunPolicies", b"")
-        (above,) = (await ask("full", "ListPolicies", b"own", nearest=True)).policies
-        assert (above.path, bool(above.last_pass.ended_ns), above.last_pass.has_counts) == (b"/", True, False)
+        (inherited,) = (await ask("full", "ListPolicies", b"own", nearest=True)).policies
+        assert (inherited.path, bool(inherited.last_pass.ended_ns), inherited.last_pass.has_counts) == (b"/", True, False)
         assert await may_set("admin", b"own")
         assert await may_set("full", b"own/d")
 
         monkeypatch.setattr(policy_admin, "PAGE", 1)
         first = await ask("full", "ListPolicies", b"own")
         last = await ask("full", "ListPolicies", b"own", after=first.after)
-        assert ([one.path for one in (*first.policies, *last.policies)], last.after) == ([b"/own", b"/own/d"], 0)
+        assert ([policy.path for policy in (*first.policies, *last.policies)], last.after) == ([b"/own", b"/own/d"], 0)
         monkeypatch.setattr(policy_admin, "POLICIES_MAX", 3)
         assert "at most 3" in (await ask("admin", "SetPolicy", b"other", policy="exempt")).text
         assert "another directory" in (await ask("admin", "SetPolicy", b"own", ino=top)).text
 
 
-async def test_a_preview_counts_the_directories_that_a_user_may_not_read_but_does_not_enter_them(tmp_path, monkeypatch):
+async def test_a_policy_preview_counts_unreadable_directories_without_entering_them(tmp_path, monkeypatch):
     monkeypatch.setattr(policy_preview, "_PAGE_ENTRIES", 1)
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)

@@ -78,7 +78,7 @@ async def new_slice(peer: Peer) -> int:
 
 
 class Scene:
-    """eve has a grant for /home, as user 1000."""
+    """A volume with presigned data access. The tenant eve has a grant for /home, as user 1000."""
 
     async def build(self, site: Site, url: str, stack: AsyncExitStack, **more: object) -> Scene:
         self.site, self.stack, self.now_s = site, stack, 0.0
@@ -95,6 +95,7 @@ class Scene:
         return ino_of(await self.admin.change(mknod=pb.MkNod(parent=parent, name=b"%d" % self.admin.seq, mode=0o100000 | mode)))
 
     async def pack(self, files: dict[int, bytes]) -> int:
+        """Upload the data of `files` (by inode) as one shared slice, commit it to each file, and return the slice number."""
         number, payload, off = await new_slice(self.admin), b"".join(files.values()), 0
         [urls] = (await self.admin.read(slice_urls=pb.SliceUrls(slice=number, size=len(payload)))).urls
         body = bytes(block.encode(payload, block.BlockId(self.uuid, number, 0, len(payload))))
@@ -109,7 +110,7 @@ class Scene:
         ino_of(await self.admin.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.SIZE, size=size)))
 
     async def opened(self, ino: int, keys: KeySource | None = None) -> Any:
-        """The file in a new data path of eve's."""
+        """Open the file in a new client of eve's, which has nothing cached."""
         certs = self.site.certs
         access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
@@ -138,7 +139,7 @@ async def scene(tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("options", ["", "&endpoint=https://s3.example:443/base"])
-def test_botocore_signs_the_same(s3: StrictS3, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
+def test_presigned_url_signatures_match_botocore(s3: StrictS3, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
     with closing(CloudStore(BucketUrl.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
         url = store.signer().url("PUT", "vol/1_0_5", put_headers(5), time.time())
@@ -147,26 +148,26 @@ def test_botocore_signs_the_same(s3: StrictS3, monkeypatch: pytest.MonkeyPatch, 
     assert is_signed("PUT", url, put_headers(5), "eu-west-1")
 
 
-async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> None:
+async def test_a_client_gets_no_url_for_data_outside_its_grant(scene: Scene) -> None:
     own, outside, private = (
         await scene.file(scene.home),
         await scene.file(scene.admin.root),
         await scene.file(scene.home, 0o600),
     )
-    mine, theirs, hidden = [await scene.pack({ino: b"data"}) for ino in (own, outside, private)]
+    own_slice, outside_slice, private_slice = [await scene.pack({ino: b"data"}) for ino in (own, outside, private)]
     unused, allocated = await new_slice(scene.admin), await new_slice(scene.eve)
     await scene.site.admin.make_volume("other", store=scene.store.url, data_access="presigned")
     stranger, reader = await scene.site.admin.peer(volume="other"), await scene.site.mounted("bob", mode=Mode.READ_ONLY)
     for peer, fields, code in (
-        (scene.eve, {"ino": own, "slice": mine}, 0),
-        (reader, {"ino": own, "slice": mine}, 0),
-        (stranger, {"ino": own, "slice": mine}, errno.ENOENT),
-        (scene.eve, {"ino": outside, "slice": theirs}, errno.ENOENT),
-        (scene.eve, {"ino": private, "slice": hidden}, errno.EACCES),
-        (scene.eve, {"ino": own, "slice": theirs}, errno.ESTALE),
-        (scene.eve, {"ino": scene.home, "slice": mine}, errno.ESTALE),
-        (scene.eve, {"ino": own, "slice": mine, "block": 2**32 - 1}, errno.ESTALE),
-        (scene.eve, {"ino": own, "slice": mine, "offset": 2**64 - 1}, errno.ESTALE),
+        (scene.eve, {"ino": own, "slice": own_slice}, 0),
+        (reader, {"ino": own, "slice": own_slice}, 0),
+        (stranger, {"ino": own, "slice": own_slice}, errno.ENOENT),
+        (scene.eve, {"ino": outside, "slice": outside_slice}, errno.ENOENT),
+        (scene.eve, {"ino": private, "slice": private_slice}, errno.EACCES),
+        (scene.eve, {"ino": own, "slice": outside_slice}, errno.ESTALE),
+        (scene.eve, {"ino": scene.home, "slice": own_slice}, errno.ESTALE),
+        (scene.eve, {"ino": own, "slice": own_slice, "block": 2**32 - 1}, errno.ESTALE),
+        (scene.eve, {"ino": own, "slice": own_slice, "offset": 2**64 - 1}, errno.ESTALE),
     ):
         assert (await peer.read(file_urls=pb.FileUrls(**fields))).errno == code, fields
         assert (await peer.read(read_block=pb.ReadBlock(**fields, length=1))).errno == code, fields
@@ -180,17 +181,17 @@ async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> Non
         (scene.eve, {"slice": allocated, "block": 1024}, errno.EINVAL),
     ):
         assert (await peer.read(slice_urls=pb.SliceUrls(**{"size": 4} | fields))).errno == code, fields
-    assert not (await scene.admin.read(slice_urls=pb.SliceUrls(slice=mine, size=4))).urls[0].put  # it is committed
+    assert not (await scene.admin.read(slice_urls=pb.SliceUrls(slice=own_slice, size=4))).urls[0].put  # it is committed
     flood = await scene.eve.ask(
         [pb.Request(slice_urls=pb.SliceUrls(slice=allocated, size=BLOCK)) for _ in range(2 * REQUESTS_MAX)]
     )
-    assert {(one.errno, len(one.urls)) for one in flood} == {(0, BLOCKS_MAX), (errno.EAGAIN, 0)}
+    assert {(response.errno, len(response.urls)) for response in flood} == {(0, BLOCKS_MAX), (errno.EAGAIN, 0)}
 
 
 @pytest.mark.full
-async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
+async def test_a_presigned_url_allows_only_the_request_that_was_signed(scene: Scene) -> None:
     await scene.pack({await scene.file(scene.admin.root): b"secret"})
-    [secret] = [one.key for one in scene.store.list("vol/")]
+    [secret] = [stored_object.key for stored_object in scene.store.list("vol/")]
     [urls] = (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=6))).urls
     get, put, body = urls.get[0], urls.put[0], bytes(block.object_bytes(6))
     headers = put_headers(len(body))
@@ -199,7 +200,7 @@ async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
     assert send("PUT", put, body + b"x", put_headers(len(body) + 1))[0] == 403
     assert send("PUT", put, body, headers)[0] == 200
     other = b"x" * len(body)
-    ways: dict[str, Any] = {
+    attacks: dict[str, Any] = {
         "overwrite": ("PUT", put, other, headers),
         "without the condition": ("PUT", put, other, {k: v for k, v in headers.items() if k != "if-none-match"}),
         "write another key": ("PUT", put.replace(urls.key, "vol/new"), other, headers),
@@ -211,13 +212,13 @@ async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
         "extend its life": ("GET", get.replace(f"Expires={URL_LIFE_S}", "Expires=9999")),
         "expired": ("GET", scene.store.signer().url("GET", urls.key, {}, time.time() - URL_LIFE_S - 2)),
     }
-    for way, request in ways.items():
-        assert send(*request)[0] in (400, 403, 412), way
+    for attack, request in attacks.items():
+        assert send(*request)[0] in (400, 403, 412), attack
     assert send("GET", get) == (200, body)
 
 
 @pytest.mark.full
-async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
+async def test_a_tenant_gets_no_url_for_an_object_with_bytes_it_may_not_read(scene: Scene) -> None:
     for case in ("all readable", "outside", "private", "cut off", "copied"):
         first, own = await scene.file(scene.home), await scene.file(scene.home)
         other = await scene.file(
@@ -230,9 +231,9 @@ async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
             number = await scene.pack({first: b"1", own: b"own", other: b"secret"})
         if case == "cut off":
             await scene.truncate(other, 5)
-        wanted = pb.FileUrls(ino=own, slice=number)
-        assert (await scene.admin.read(file_urls=wanted)).urls
-        assert bool((await scene.eve.read(file_urls=wanted)).urls) == (case == "all readable"), case
+        request = pb.FileUrls(ino=own, slice=number)
+        assert (await scene.admin.read(file_urls=request)).urls
+        assert bool((await scene.eve.read(file_urls=request)).urls) == (case == "all readable"), case
         for start, length in ((0, 2), (1, 4), (4, 1)):
             beyond = pb.ReadBlock(ino=own, slice=number, start=start, length=length)
             assert (await scene.eve.read(read_block=beyond)).errno == errno.ESTALE
@@ -240,26 +241,28 @@ async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scene: Scene) -> None:
+async def test_a_tenant_can_read_the_data_of_its_own_snapshots_only(scene: Scene) -> None:
     admin, eve = scene.admin, scene.eve
     first, second, own, private = [await scene.file(scene.home, mode) for mode in (0o644, 0o644, 0o644, 0o600)]
     outside = await scene.file(admin.root)
     whole = await scene.pack({first: b"first", second: b"second"})
     mixed = await scene.pack({own: b"own", outside: b"secret"})
     hidden = await scene.pack({private: b"private"})
-    made = [await admin.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"v1")) for ino in (scene.home, admin.root)]
-    mine, above = [catalog.slot_of(one.snapshot) for one in made]
+    snapshot_replies = [
+        await admin.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"v1")) for ino in (scene.home, admin.root)
+    ]
+    home_slot, root_slot = [catalog.slot_of(reply.snapshot) for reply in snapshot_replies]
     for ino in (first, second, own, private, outside):
         await scene.truncate(ino, 0)
     ino_of(await admin.change(setattr=pb.SetAttr(ino=private, valid=SetAttrValid.MODE, mode=0o644)))
     ino_of(await admin.change(link=pb.Link(ino=outside, parent=scene.home, name=b"shared later")))
     for slot, ino, number, code, urls in (
-        (mine, first, whole, 0, 1),
-        (mine, own, mixed, 0, 0),
-        (mine, private, hidden, errno.EACCES, 0),
-        (mine, outside, mixed, errno.ENOENT, 0),
-        (above, outside, mixed, errno.ENOENT, 0),
-        (above, first, whole, errno.ENOENT, 0),
+        (home_slot, first, whole, 0, 1),
+        (home_slot, own, mixed, 0, 0),
+        (home_slot, private, hidden, errno.EACCES, 0),
+        (home_slot, outside, mixed, errno.ENOENT, 0),
+        (root_slot, outside, mixed, errno.ENOENT, 0),
+        (root_slot, first, whole, errno.ENOENT, 0),
         (0, first, whole, errno.ESTALE, 0),
     ):
         fields = {"ino": namespace.number_in(slot, ino), "slice": number}
@@ -271,14 +274,14 @@ async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scen
             errno.ESTALE if ino == own else code
         )
     for ino, data in ((second, b"second"), (own, b"own")):
-        assert await contents(await scene.opened(namespace.number_in(mine, ino))) == data
-    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].snapshot))).errno
-    assert (await eve.read(file_urls=pb.FileUrls(ino=namespace.number_in(mine, first), slice=whole))).errno == errno.ENOENT
+        assert await contents(await scene.opened(namespace.number_in(home_slot, ino))) == data
+    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=snapshot_replies[0].snapshot))).errno
+    assert (await eve.read(file_urls=pb.FileUrls(ino=namespace.number_in(home_slot, first), slice=whole))).errno == errno.ENOENT
 
 
-async def test_a_confined_mount_reads_what_is_overwritten_and_compacted(scene: Scene) -> None:
-    ino, chance = ino_of(await scene.eve.create(b"f")), random.Random(1)
-    file, data = await scene.opened(ino), bytearray(chance.randbytes(20 * BLOCK + 5))
+async def test_a_confined_mount_reads_correct_data_after_overwrites_and_compaction(scene: Scene) -> None:
+    ino, rng = ino_of(await scene.eve.create(b"f")), random.Random(1)
+    file, data = await scene.opened(ino), bytearray(rng.randbytes(20 * BLOCK + 5))
     file.write(0, memoryview(data), False)
     await until(lambda: scene.path.stats()["uploaded_bytes"] >= 20 * BLOCK)
     scene.now_s += URL_LIFE_S
@@ -286,12 +289,12 @@ async def test_a_confined_mount_reads_what_is_overwritten_and_compacted(scene: S
     await file.flush()
     outdated = await scene.opened(ino)
     await outdated.locate(0, 1)
-    for at in range(0, 3 * BLOCK, 5000):
-        data[at : at + 9] = b"overwrite"
-        file.write(at, memoryview(b"overwrite"), False)
+    for offset in range(0, 3 * BLOCK, 5000):
+        data[offset : offset + 9] = b"overwrite"
+        file.write(offset, memoryview(b"overwrite"), False)
     await file.flush()
     assert await contents(outdated) == data
-    assert (await scene.path.compactor().compact(ino, 0, compaction.ASKED)).pieces
+    assert (await scene.path.compactor().compact(ino, 0, compaction.ON_REQUEST)).pieces
     assert await contents(await scene.opened(ino)) == data
 
 
@@ -313,7 +316,9 @@ async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: Stric
 
 @with_faults
 @pytest.mark.parametrize("server_has_key", [True, False])
-async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictS3, server_has_key: bool) -> None:
+async def test_presigned_access_to_encoded_blocks_works_only_if_the_server_has_the_key(
+    tmp_path: Path, s3: StrictS3, server_has_key: bool
+) -> None:
     keys, url = KeySource(text=b"1" * 64), f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
     data = b"".join(random.randbytes(count * 5000).ljust(BLOCK) for count in range(8))  # blocks of different lengths
     async with secured(tmp_path, buckets=BucketKeys(keys if server_has_key else None)) as site, AsyncExitStack() as stack:
@@ -337,7 +342,7 @@ async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictS3, ser
         assert await contents(await scene.opened(ino, keys)) == data[:-9]
 
 
-async def test_an_upload_does_not_take_another_object_for_its_own(scene: Scene) -> None:
+async def test_an_upload_fails_if_its_key_exists_with_other_contents(scene: Scene) -> None:
     file = await scene.opened(await scene.file(scene.home))
     scene.store.put("vol/chunks/0/0/1_0_4", [bytes(block.object_bytes(4))])
     file.write(0, memoryview(b"data"), False)
@@ -345,7 +350,7 @@ async def test_an_upload_does_not_take_another_object_for_its_own(scene: Scene) 
         await file.flush()
 
 
-async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> None:
+async def test_only_the_service_deletes_objects_and_only_if_it_owns_the_store(scene: Scene) -> None:
     ino, state = await scene.file(scene.home), scene.site.server.store
     number = await scene.pack({ino: b"data"})
     ownership.write(scene.store, "vol", ownership.Owner("another", scene.uuid))
@@ -362,55 +367,57 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
 
 
 @with_faults
-async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refuses(why: str, **changes: str) -> None:
-        with pytest.raises(grpc.RpcError, match=why):
+async def test_presigned_access_is_refused_for_unsuitable_stores_and_settings(
+    scene: Scene, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def assert_refused(message: str, **changes: str) -> None:
+        with pytest.raises(grpc.RpcError, match=message):
             await scene.site.admin.make_volume("new", **{"store": scene.store.url, "data_access": "presigned"} | changes)
         async with scene.site.admin.admin_stub() as stub:
-            with pytest.raises(grpc.RpcError, match=why):
+            with pytest.raises(grpc.RpcError, match=message):
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
 
-    await refuses("direct or presigned", data_access="other")
-    await refuses("need s3:// or gs:// stores", store="file:///objects")
-    await refuses("cannot limit the size of an upload", store="az://container?account=name")
+    await assert_refused("direct or presigned", data_access="other")
+    await assert_refused("need s3:// or gs:// stores", store="file:///objects")
+    await assert_refused("cannot limit the size of an upload", store="az://container?account=name")
     for s3.flaw in ("replace", "copy"):
-        await refuses(f"lets a presigned upload {s3.flaw}", data_access="presigned")
+        await assert_refused(f"lets a presigned upload {s3.flaw}", data_access="presigned")
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
-    await refuses("on the metadata server.*AWS_ACCESS_KEY_ID", store=f"{scene.store.url}&region=other")
+    await assert_refused("on the metadata server.*AWS_ACCESS_KEY_ID", store=f"{scene.store.url}&region=other")
 
 
 @pytest.mark.parametrize(("store", "access"), [("s3://other", "presigned"), ("file:///copy", "direct")])
-def test_a_dump_keeps_the_setting_if_it_can(store: str, access: str) -> None:
+def test_loading_a_dump_keeps_presigned_access_if_the_store_supports_it(store: str, access: str) -> None:
     header = dump_pb2.Header(settings_json='{"store": "s3://bucket", "data_access": "presigned"}')
     assert json.loads(beginning("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
 
 
 @pytest.mark.full
-async def test_an_identity_leaves_places_in_the_queue_of_a_store(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    queued, goes = list[int](), asyncio.Event()
+async def test_one_identity_cannot_fill_the_queue_of_store_requests(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    queued, release = list[int](), asyncio.Event()
 
     async def slow(_: object, stream: Any, __: object) -> pb.Response:
         queued.append(stream.session)
-        await goes.wait()
+        await release.wait()
         return pb.Response()
 
     monkeypatch.setitem(object_requests.ANSWERS, "probe_store", slow)
     greedy = [scene.eve, await scene.site.client("eve").peer(subdir=b"home")]
-    floods = asyncio.gather(*[one.ask([pb.Request(probe_store={}) for _ in range(REQUESTS_MAX)]) for one in greedy])
-    streams = [scene.site.server.leader_state.sessions.get(one.attached.session).stream for one in greedy]
-    await until(lambda: all(one.in_flight == REQUESTS_MAX for one in streams))
+    floods = asyncio.gather(*[peer.ask([pb.Request(probe_store={}) for _ in range(REQUESTS_MAX)]) for peer in greedy])
+    streams = [scene.site.server.leader_state.sessions.get(peer.attached.session).stream for peer in greedy]
+    await until(lambda: all(stream.in_flight == REQUESTS_MAX for stream in streams))
     other = asyncio.ensure_future(scene.admin.read(probe_store={}))
     await until(lambda: scene.admin.attached.session in queued)
     assert len(queued) <= object_requests.RUNNING_MAX[0] + 1
-    goes.set()
-    assert not any(one.errno for answers in (*await floods, [await other]) for one in answers)
-    await until(lambda: not any(one.lane.held_bytes for one in streams))
+    release.set()
+    assert not any(answer.errno for answers in (*await floods, [await other]) for answer in answers)
+    await until(lambda: not any(stream.lane.held_bytes for stream in streams))
 
 
 @with_faults
 @pytest.mark.parametrize("is_relayed", [False, True])
-async def test_an_archived_block_fails_after_one_request(scene: Scene, s3: StrictS3, is_relayed: bool) -> None:
+async def test_a_read_of_an_archived_block_fails_without_retries(scene: Scene, s3: StrictS3, is_relayed: bool) -> None:
     own, other = await scene.file(scene.home), await scene.file(scene.admin.root if is_relayed else scene.home)
     await scene.pack({own: b"own", other: b"other"})
     s3.bucket.set_class("GLACIER")
@@ -423,7 +430,7 @@ async def test_an_archived_block_fails_after_one_request(scene: Scene, s3: Stric
 
 
 @pytest.mark.full
-async def test_a_client_cannot_choose_a_class_that_no_policy_names(scene: Scene) -> None:
+async def test_a_client_cannot_choose_a_storage_class_that_no_policy_names(scene: Scene) -> None:
     number = await new_slice(scene.eve)
     for name in ("STANDARD_IA", "GLACIER", "a\nb"):
         assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=number, size=4, storage_class=name))).errno == errno.EACCES

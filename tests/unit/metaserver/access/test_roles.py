@@ -124,48 +124,48 @@ CALLERS = ("none", "expired", "elsewhere", "operator", "reader", "mirror", "moun
 
 @pytest.fixture
 async def site(tmp_path):
-    async with secured(tmp_path) as made:
-        await made.admin.make_volume()
-        peer = await made.admin.peer()
+    async with secured(tmp_path) as new_site:
+        await new_site.admin.make_volume()
+        peer = await new_site.admin.peer()
         assert not (await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755))).errno
-        await made.grant("operator", Role.OPERATOR)
-        await made.grant("mirror", Role.MIRROR)
-        await made.grant("mount", quotas=True)
-        yield made
+        await new_site.grant("operator", Role.OPERATOR)
+        await new_site.grant("mirror", Role.MIRROR)
+        await new_site.grant("mount", quotas=True)
+        yield new_site
 
 
-async def test_no_call_is_forgotten(site):
+async def test_every_admin_port_method_has_a_rule_and_an_expectation(site):
     assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys() | {WITHOUT_RULE}
     async with line(site.admin) as call:
-        served = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
-    assert {one.name for one in served} == {one.full_name for one in SERVICES}
+        services = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
+    assert {service.name for service in services} == {service.full_name for service in SERVICES}
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("who", CALLERS)
-async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_each_role_may_make_only_its_calls_and_denied_calls_change_nothing(site, caller):
     await site.grant("reader", Role.MIRROR, mode=Mode.READ_ONLY)
     await site.grant("expired", Role.ADMIN, expires_s=1)
     await site.grant("elsewhere", Role.ADMIN, networks=("10.0.0.0/8",))
     requests = {method: fields for method, (_, fields) in EXPECTED.items()}
     requests["Mirror.Replace"] = requests["Mirror.Replace"] | {"cluster": site.server.cluster_id}
-    allowed = [method for method, (roles, _) in EXPECTED.items() if who in ("admin", *roles.split())]
+    allowed = [method for method, (roles, _) in EXPECTED.items() if caller in ("admin", *roles.split())]
     allowed = [method for method in allowed if method != WITHOUT_RULE]
     refused = METHODS.keys() - allowed
     store = site.server.store
-    async with line(site.client(who)) as call, line(site.admin) as admin:
+    async with line(site.client(caller)) as call, line(site.admin) as admin:
         before = store.index_applied, store.digest
         for method in refused:
             assert is_denied(await call(method, **requests[method])), method
         assert (store.index_applied, store.digest) == before
-        assert (await admin.ok("Admin.Status")).refusals[who] == len(refused)
+        assert (await admin.ok("Admin.Status")).refusals[caller] == len(refused)
         for method in allowed:
             outcome = await call(method, **requests[method])
             assert not isinstance(outcome, Failure) or outcome.reason not in ("", "denied"), (method, outcome)
-        assert len((await call.ok("Admin.ListGrants", name=who)).grants_json) == (who != "none")
+        assert len((await call.ok("Admin.ListGrants", name=caller)).grants_json) == (caller != "none")
 
 
-async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site, monkeypatch):
+async def test_an_operator_sees_no_file_names_and_changes_only_the_backup_schedule(site, monkeypatch):
     monkeypatch.setattr(site.server.leader_state.limit_survey, "exceeded", lambda: [Quota(volume="vol", path=b"/d")])
     survey = SimpleNamespace(overheads=[Overhead(volume="vol", directory=5, path=b"/secret")])
     monkeypatch.setattr(site.server.leader_state, "overhead_survey", survey)
@@ -190,7 +190,7 @@ def test_an_operator_sees_no_file_names_in_the_result_of_a_rehearsal():
     assert "secret" not in str(reply)
 
 
-async def test_revocation_ends_a_stream_and_says_why(site, monkeypatch):
+async def test_revoking_a_grant_closes_its_stream_with_a_denial(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 60)
     async with line(site.client("mirror")) as call:
@@ -200,7 +200,7 @@ async def test_revocation_ends_a_stream_and_says_why(site, monkeypatch):
         assert is_denied(await outcome_of(stream))
 
 
-async def test_a_silent_stream_ends_with_its_grant(site, monkeypatch):
+async def test_an_idle_stream_closes_when_its_grant_is_revoked(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 60)
     async with line(site.client("operator")) as call:
@@ -212,7 +212,7 @@ async def test_a_silent_stream_ends_with_its_grant(site, monkeypatch):
 
 
 @pytest.mark.full
-async def test_one_name_cannot_take_all_streams(site):
+async def test_concurrent_calls_are_limited_per_identity(site):
     async with line(site.client("mount")) as call, line(site.client("operator")) as other:
         streams = [call.start("Changelog.Watch", **VOL) for _ in range(gate.CALLS_PER_NAME_MAX)]
         for stream in streams:
@@ -227,13 +227,13 @@ async def test_one_name_cannot_take_all_streams(site):
         await until(has_capacity)
 
 
-async def test_a_name_without_calls_is_forgotten(site):
+async def test_the_gate_forgets_an_identity_without_running_calls(site):
     async with line(site.client("mount")) as call:
         await call.ok("Changelog.Stat")
     await until(lambda: not site.server.ports._gate._running)  # noqa: SLF001
 
 
-async def test_a_node_catches_up_before_it_denies_and_gives_its_status_without_a_majority(site, monkeypatch):
+async def test_a_node_catches_up_before_denying_and_serves_status_without_a_quorum(site, monkeypatch):
     async def catch_up():
         await site.grant("late", Role.OPERATOR)
 

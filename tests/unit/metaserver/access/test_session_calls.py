@@ -15,10 +15,10 @@ from tests.unit.metaserver.access.token_site import claim, site
 __all__ = ["site"]
 
 
-async def test_one_token_cannot_take_all_readers_of_the_changelog(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_token_cannot_use_all_changelog_reader_slots(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def watch(path: str) -> int:
-        peer, asked = await claim(site, path), changelog_pb2.WatchRequest(path=path, from_now=True)
-        await peer.read(admin_call=pb.AdminCall(method="Changelog.Watch", request=asked.SerializeToString()))
+        peer, request = await claim(site, path), changelog_pb2.WatchRequest(path=path, from_now=True)
+        await peer.read(admin_call=pb.AdminCall(method="Changelog.Watch", request=request.SerializeToString()))
         return (await peer.read(admin_call=pb.AdminCall())).errno
 
     monkeypatch.setattr(changelog_service, "READERS_MAX", changelog_service.READERS_RESERVED + 4)

@@ -45,16 +45,16 @@ async def tenants(site: Site) -> list[Peer]:
 
 
 async def snap(peer: Peer, name: bytes) -> pb.Response:
-    """A snapshot of a new directory, so that only the volume's limit counts."""
+    """Snapshot a new directory, so that only the volume's snapshot limit applies."""
     return await peer.change(create_snapshot=pb.CreateSnapshot(ino=await mkdir(peer, name), name=name))
 
 
 @pytest.mark.full
-async def test_an_identity_leaves_snapshots_to_others(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_identity_cannot_use_up_the_snapshots_of_a_volume(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "VOLUME_MAX", 8)
     greedy, modest = await tenants(site)
-    made = [await snap(greedy, b"%d" % number) for number in range(8)]
-    assert [one.errno for one in made] == [0] * 6 + [errno.EDQUOT] * 2
+    replies = [await snap(greedy, b"%d" % number) for number in range(8)]
+    assert [reply.errno for reply in replies] == [0] * 6 + [errno.EDQUOT] * 2
     async with line(site.client("greedy")) as call:
         request = pb.Request(create_snapshot=pb.CreateSnapshot(ino=greedy.root, name=b"s")).SerializeToString()
         refused = await call("Admin.ChangeSnapshots", volume="vol", path=b"greedy", request=request)
@@ -63,14 +63,16 @@ async def test_an_identity_leaves_snapshots_to_others(site: Site, monkeypatch: p
     task = site.server.leader_state.background.schedules
     await task.round()
     assert "others need the rest" in task.overdue[greedy.attached.volume_id][greedy.root].why
-    assert not (await greedy.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].snapshot))).errno
+    assert not (await greedy.change(delete_snapshot=pb.DeleteSnapshot(number=replies[0].snapshot))).errno
     assert not (await snap(greedy, b"again")).errno
     assert not (await snap(modest, b"s")).errno
     assert not invariants.check(site.server.store)
 
 
 @pytest.mark.full
-async def test_many_schedules_delay_only_those_of_their_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_schedules_of_one_identity_do_not_delay_other_identities(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(schedules, "TURNS_MAX", 2)
     greedy, modest = await tenants(site)
     directories = [(greedy, await mkdir(greedy, b"%d" % number)) for number in range(6)] + [(modest, modest.root)]
@@ -78,12 +80,14 @@ async def test_many_schedules_delay_only_those_of_their_identity(site: Site, mon
         assert not (await peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino, weekly=1))).errno
     for count in (2, 4, 6):
         await site.server.leader_state.background.schedules.round()
-        done = [bool(catalog.head(site.server.store, greedy.attached.volume_id, ino).total) for _, ino in directories]
-        assert (sum(done[:-1]), done[-1]) == (count, True)
+        has_snapshot = [bool(catalog.head(site.server.store, greedy.attached.volume_id, ino).total) for _, ino in directories]
+        assert (sum(has_snapshot[:-1]), has_snapshot[-1]) == (count, True)
 
 
 @pytest.mark.full
-async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_streams_of_an_identity_share_its_limit_of_unacknowledged_results(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 40_000)
     greedy, modest = await tenants(site)
     await site.client("greedy").peer(subdir=b"greedy")
@@ -92,39 +96,41 @@ async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeyp
     assert (await greedy.ending())[2] == UNACKNOWLEDGED.detail
 
 
-async def test_more_streams_get_no_more_turns_at_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_reads_are_shared_per_identity_and_not_per_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     order: list[bytes] = []
     monkeypatch.setattr(prefetcher, "THREADS", 1)
     monkeypatch.setattr(cold_requests, "_read", lambda stream, raw, txn: order.append(raw))
     with closing(LayeredStore.open(tmp_path)) as store, closing(prefetcher.Prefetcher(store)) as threads:
         cold = cold_requests.ColdRequests(threads, Mock())
-        asked: list[tuple[Any, bytes]] = [(Mock(**{"lane.share": "greedy"}), name) for name in (b"a", b"b", b"c", b"d")]
-        asked.append((Mock(**{"lane.share": "modest"}), b"M"))
-        await asyncio.gather(*[cold.prefetch(stream, [name] * 2) for stream, name in asked])
+        requests: list[tuple[Any, bytes]] = [(Mock(**{"lane.share": "greedy"}), name) for name in (b"a", b"b", b"c", b"d")]
+        requests.append((Mock(**{"lane.share": "modest"}), b"M"))
+        await asyncio.gather(*[cold.prefetch(stream, [name] * 2) for stream, name in requests])
     assert b"".join(order) == b"aaMbMcdbcd"
 
 
 @pytest.mark.full
-async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_delete_queue_blocks_only_writers_that_delete_no_objects(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(delete_assignments, "RESERVE_MAX", 1)
     monkeypatch.setattr(delete_assignments, "IDENTITY_ASSIGNED_MAX", 2)
     greedy, modest = await tenants(site)
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
     queue = [PendingDeletion(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
-    monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (one for one in queue if one.slice > after))  # noqa: SLF001
+    monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (deletion for deletion in queue if deletion.slice > after))  # noqa: SLF001
     for _ in range(10):
         deletes.announce(())
 
-    async def writes(peer: Peer) -> int:
+    async def try_write(peer: Peer) -> int:
         number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
         ino = ino_of(await peer.create(b"%d" % number))
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 
-    assert [await writes(greedy), await writes(greedy)] == [0, errno.ENOSPC]
+    assert [await try_write(greedy), await try_write(greedy)] == [0, errno.ENOSPC]
     assert len((await greedy.read(take_deletes={})).pending_deletions) == 2
     for _ in range(3):
-        assert not await writes(modest)
+        assert not await try_write(modest)
         assigned = (await modest.read(take_deletes=pb.TakeDeletes(limit=1))).pending_deletions
         assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[assigned[0].slice]))).errno
-    assert await writes(greedy) == errno.ENOSPC
+    assert await try_write(greedy) == errno.ENOSPC

@@ -45,17 +45,18 @@ async def admin(site: Site) -> Peer:
 
 
 async def snap(peer: Peer, ino: int, name: bytes = b"v1", path: bytes = b"") -> int:
-    made = await peer.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=name, path=path))
-    assert not made.errno, made
-    return made.snapshot
+    reply = await peer.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=name, path=path))
+    assert not reply.errno, reply
+    return reply.snapshot
 
 
-def old(number: int, there: Sample) -> Sample:
-    return Sample(*[number_in(catalog.slot_of(number), ino) for ino in there])
+def in_snapshot(number: int, tree: Sample) -> Sample:
+    """Return the inode numbers that `tree` has in snapshot `number`."""
+    return Sample(*[number_in(catalog.slot_of(number), ino) for ino in tree])
 
 
 async def send(peer: Peer, message: Any) -> pb.Response:
-    (kind,) = [one.name for one in pb.Request.DESCRIPTOR.fields if one.message_type == message.DESCRIPTOR]
+    (kind,) = [field.name for field in pb.Request.DESCRIPTOR.fields if field.message_type == message.DESCRIPTOR]
     peer.seq += 1
     return (await peer.ask([pb.Request(seq=peer.seq, **{kind: message})]))[0]
 
@@ -70,33 +71,35 @@ async def stat(peer: Peer, ino: int) -> int:
 
 async def test_a_listing_of_a_snapshot_has_the_old_contents(admin: Peer) -> None:
     live = await sample(admin, b"listed")
-    then = old(await snap(admin, live.top), live)
+    frozen = in_snapshot(await snap(admin, live.top), live)
     ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
-    pages = [await send(admin, pb.ReadDir(ino=top, attrs=True, first_chunks=True)) for top in (then.top, live.top)]
+    pages = [await send(admin, pb.ReadDir(ino=top, attrs=True, first_chunks=True)) for top in (frozen.top, live.top)]
     assert [SECRET in page.entries[0].first_chunk for page in pages] == [True, False]
 
 
 async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin: Peer) -> None:
     live = await sample(admin, b"frozen")
     ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))
-    then = old(await snap(admin, live.top), live)
+    frozen = in_snapshot(await snap(admin, live.top), live)
     ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
-    assert (await send(admin, pb.Open(ino=then.file, want_slices=True))).inline_data[0].data == SECRET
-    index, asked = site.server.store.index_applied, requests_about(then, live, 1)
-    _, clone, _ = [asked.pop(what) for what in ("clone a file from there", "clone a tree from there", "repack")]
-    errors = {what: (await send(admin, message)).errno for what, message in asked.items()}
+    assert (await send(admin, pb.Open(ino=frozen.file, want_slices=True))).inline_data[0].data == SECRET
+    index, requests = site.server.store.index_applied, requests_about(frozen, live, 1)
+    _, clone, _ = [requests.pop(label) for label in ("clone a file from there", "clone a tree from there", "repack")]
+    errors = {label: (await send(admin, message)).errno for label, message in requests.items()}
     assert site.server.store.index_applied == index
-    changes = list(asked)[list(asked).index("lock") :]
-    assert {what: errors[what] for what in changes if errors[what] != errno.EROFS} == {
+    changes = list(requests)[list(requests).index("lock") :]
+    assert {label: errors[label] for label in changes if errors[label] != errno.EROFS} == {
         "unlock": 0,
         "link from there": errno.EXDEV,
         "copy_file_range from there": errno.EOPNOTSUPP,
         "check a copy": errno.EINVAL,  # a read, whose slice was never allocated
     }
-    assert not any(errors[what] for what in ("statfs", "list", "look up ..", "read a link", "get a tree's size", "test a lock"))
+    assert not any(
+        errors[label] for label in ("statfs", "list", "look up ..", "read a link", "get a tree's size", "test a lock")
+    )
     assert errno.EIO not in errors.values()
-    assert not (await send(admin, pb.SetLock(ino=then.file, last=9))).errno
-    assert (await send(admin, pb.Access(ino=then.file, mask=os.W_OK))).errno == errno.EROFS
+    assert not (await send(admin, pb.SetLock(ino=frozen.file, last=9))).errno
+    assert (await send(admin, pb.Access(ino=frozen.file, mask=os.W_OK))).errno == errno.EROFS
     assert (await send(admin, pb.MkDir(parent=live.top, name=NAME))).errno == errno.EEXIST
     assert (await send(admin, pb.RmDir(parent=live.top, name=NAME))).errno == errno.EROFS
     assert (await send(admin, pb.Clone(ino=list_of(live.top), parent=live.dir, name=b"x", cred=ROOT))).errno == errno.EINVAL
@@ -106,30 +109,40 @@ async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin
 
 
 @pytest.mark.full
-async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) -> None:
+async def test_a_tenant_cannot_reach_other_snapshots_by_guessing_inode_numbers(site: Site, admin: Peer) -> None:
     own, other = await sample(admin, b"own"), await sample(admin, b"other")
     ino_of(await send(admin, pb.Link(ino=other.file, parent=other.dir, name=b"second")))
     moved = await sample(admin, b"moved", own.top)
-    mine, above, theirs = [await snap(admin, ino) for ino in (own.top, admin.root, other.top)]
-    taken = await snap(admin, moved.top, path=b"/own/moved")
+    own_snapshot, root_snapshot, other_snapshot = [await snap(admin, ino) for ino in (own.top, admin.root, other.top)]
+    moved_snapshot = await snap(admin, moved.top, path=b"/own/moved")
     ino_of(await send(admin, pb.Rename(parent=own.top, name=b"moved", parent2=other.top, name2=b"moved")))
     writes = site.server.leader_state.writes
     task = (await writes.call(ops.CreateSnapshot(own.top, b"task", ops.ROOT, scope=Scope.TASK))).first
     backup = (await writes.call(ops.CreateSnapshot(admin.root, b"backup", ops.ROOT, scope=Scope.BACKUP))).first
     ino_of(await send(admin, pb.Link(ino=other.file, parent=own.top, name=b"shared later")))
     eve = await site.mounted("eve", path=b"own", snapshots=True)
-    assert not any([await stat(eve, ino) for ino in (*old(mine, own), *old(mine, moved), list_of(own.top))])
-    hidden = [old(number, other) for number in (mine, above, theirs, backup)]
-    hidden += [old(above, own), old(task, own), old(backup, own), old(taken, moved), Sample(*map(list_of, other))]
-    for there in hidden:
-        for what, message in requests_about(there, own, 1).items():
-            assert (await send(eve, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
-    assert [await delete(eve, number) for number in (above, theirs, taken, task, backup, mine)] == [errno.ENOENT] * 5 + [0]
+    assert not any(
+        [await stat(eve, ino) for ino in (*in_snapshot(own_snapshot, own), *in_snapshot(own_snapshot, moved), list_of(own.top))]
+    )
+    hidden = [in_snapshot(number, other) for number in (own_snapshot, root_snapshot, other_snapshot, backup)]
+    hidden += [
+        in_snapshot(root_snapshot, own),
+        in_snapshot(task, own),
+        in_snapshot(backup, own),
+        in_snapshot(moved_snapshot, moved),
+        Sample(*map(list_of, other)),
+    ]
+    for tree in hidden:
+        for label, message in requests_about(tree, own, 1).items():
+            assert (await send(eve, message)).errno == (0 if label == "unlock" else errno.ENOENT), label
+    assert [
+        await delete(eve, number) for number in (root_snapshot, other_snapshot, moved_snapshot, task, backup, own_snapshot)
+    ] == [errno.ENOENT] * 5 + [0]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("closes_first", [True, False])
-async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(tmp_path: Path, closes_first: bool) -> None:
+async def test_backups_and_trash_do_not_expose_a_file_from_a_directory_made_private(tmp_path: Path, closes_first: bool) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)
         admin, writes = await site.admin.peer(), site.server.leader_state.writes
@@ -146,15 +159,15 @@ async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(
 
         for peer in (user, reader, admin):
             assert (await peer.lookup(NAME)).errno == errno.ENOENT
-            assert await stat(peer, old(unrelated, home).file) == errno.ENOENT
-            for what, message in requests_about(old(backup, home), own, 1).items():
-                if peer is user or what in ("stat", "list", "open", "read", "read a link"):
-                    assert (await send(peer, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
+            assert await stat(peer, in_snapshot(unrelated, home).file) == errno.ENOENT
+            for label, message in requests_about(in_snapshot(backup, home), own, 1).items():
+                if peer is user or label in ("stat", "list", "open", "read", "read a link"):
+                    assert (await send(peer, message)).errno == (0 if label == "unlock" else errno.ENOENT), label
         await snap(admin, admin.root)
         listing = await send(admin, pb.ReadDir(ino=list_of(admin.root)))
-        assert ([one.name for one in listing.entries], Attr(listing.attr).fields.nlink) == ([b"v1"], 3)
+        assert ([entry.name for entry in listing.entries], Attr(listing.attr).fields.nlink) == ([b"v1"], 3)
         assert (await admin.lookup(b"backup", list_of(admin.root))).errno == errno.ENOENT
-        clone = pb.Clone(ino=old(backup, home).top, parent=own.top, name=b"x", cred=ROOT)
+        clone = pb.Clone(ino=in_snapshot(backup, home).top, parent=own.top, name=b"x", cred=ROOT)
         assert (await send(admin, clone)).errno == errno.ENOENT
         with pytest.raises(Disconnected):
             await site.admin.peer(subdir=b".snapshots/backup")
@@ -169,24 +182,24 @@ async def test_a_tenant_cannot_reach_an_unfinished_clone(site: Site, admin: Peer
     first = codec.decode_clone(store.get(keys.clone(admin.attached.session, 1 << 40)) or b"").first
     copy = Sample(first, *[reads.lookup(store, first, name).ino for name in (b"file", b"link", b"dir")])
     for peer in (await site.mounted("below", path=b"target"), await site.mounted("anywhere", **USER)):
-        for what, message in requests_about(copy, own, 1).items():
-            assert (await send(peer, message)).errno == errno.ENOENT, what
+        for label, message in requests_about(copy, own, 1).items():
+            assert (await send(peer, message)).errno == errno.ENOENT, label
 
 
 @pytest.mark.full
-async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:
+async def test_changing_snapshots_requires_the_snapshot_right_and_ownership(site: Site, admin: Peer) -> None:
     top = await mkdir(admin, b"rights")
     number = await snap(admin, top)
     for name, terms in (("plain", {}), ("user", USER | {"snapshots": True})):
         peer = await site.mounted(name, path=b"rights", **terms)
         changes = [pb.CreateSnapshot(ino=top, name=b"x"), pb.HoldSnapshot(number=number, hold="x")]
         changes += [pb.ScheduleSnapshots(ino=top, daily=1), pb.ScheduleSnapshots(ino=top)]
-        assert {await delete(peer, number), *[(await send(peer, one)).errno for one in changes]} == {errno.EPERM}
+        assert {await delete(peer, number), *[(await send(peer, change)).errno for change in changes]} == {errno.EPERM}
     assert not await delete(peer, await snap(peer, await mkdir(peer, b"mine")))
 
 
 @pytest.mark.full
-async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, admin: Peer) -> None:
+async def test_a_snapshot_of_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, admin: Peer) -> None:
     top = await mkdir(admin, b"home")
     data = await mkdir(admin, b"data", top)
     inner = await mkdir(admin, b"inner", data)
@@ -219,26 +232,28 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("way", ["token", "delegation"])
-async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor(site: Site, admin: Peer, way: str) -> None:
-    name, path = way.encode(), f"{way}/.snapshots/v1"
-    before = await mkdir(admin, name)
-    root = number_in(catalog.slot_of(await snap(admin, before, path=b"/" + name)), before)
+@pytest.mark.parametrize("credential", ["token", "delegation"])
+async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor(
+    site: Site, admin: Peer, credential: str
+) -> None:
+    name, path = credential.encode(), f"{credential}/.snapshots/v1"
+    old_directory = await mkdir(admin, name)
+    root = number_in(catalog.slot_of(await snap(admin, old_directory, path=b"/" + name)), old_directory)
     ino_of(await send(admin, pb.RmDir(parent=admin.root, name=name)))
     await mkdir(admin, name)
     await site.mounted("team", path=name)
     narrowed = {"token": signed(site.certs, limit=LIMIT | {"path": path}), "delegation": delegation(root, path, name)}
     with pytest.raises(Disconnected, match="directory"):
-        await site.client("team").peer(subdir=path.encode(), **{way: narrowed[way]})
+        await site.client("team").peer(subdir=path.encode(), **{credential: narrowed[credential]})
 
 
-async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_follow_it(site: Site, admin: Peer) -> None:
+async def test_a_snapshot_grant_survives_removal_but_not_renaming_of_its_directory(site: Site, admin: Peer) -> None:
     top, leader, path = await mkdir(admin, b"kept"), site.server.leader_state, b"kept/data/.snapshots/v1"
     data = await mkdir(admin, b"data", top)
     first, second = [await snap(admin, data, name, path=b"/kept/data") for name in (b"v1", b"v2")]
     reader = await site.mounted("reader", path=path)
     assert leader is not None
-    (session,) = [one for one in leader.sessions if one.id == reader.attached.session]
+    (session,) = [candidate for candidate in leader.sessions if candidate.id == reader.attached.session]
     ino_of(await send(admin, pb.RmDir(parent=top, name=b"data")))
     assert leader.tables.permits.review(session) is None
     await reader.close()
@@ -252,50 +267,50 @@ async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_foll
         await site.mounted("late", path=b"kept/other/.snapshots/v1")
 
 
-async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -> None:
+async def test_creating_or_deleting_a_snapshot_invalidates_other_sessions(site: Site, admin: Peer) -> None:
     live, other = await sample(admin, b"known"), await site.admin.peer()
 
     async def invalidated() -> set[bytes | int]:
         await other.read(confirm=pb.Confirm())
         notes, other.notes = other.notes, []
-        deleted = [one.inval_inode.ino for one in notes if one.inval_inode.whole_snapshot]
-        return {*deleted, *filter(None, [one.inval_entry.name for one in notes])}
+        deleted = [note.inval_inode.ino for note in notes if note.inval_inode.whole_snapshot]
+        return {*deleted, *filter(None, [note.inval_entry.name for note in notes])}
 
     assert (await other.lookup(NAME, live.top)).errno == errno.ENOENT
     first = await snap(admin, live.top)
     assert await invalidated() == {NAME}
     second = await snap(admin, live.top, b"v2")
-    assert not await stat(other, old(first, live).file)
+    assert not await stat(other, in_snapshot(first, live).file)
     assert not await delete(admin, first)
-    assert await invalidated() == {old(first, live).top}
-    assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
+    assert await invalidated() == {in_snapshot(first, live).top}
+    assert [entry.name for entry in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
     ino_of(await other.lookup(NAME, live.top))
     assert not await delete(admin, second)
-    assert await invalidated() == {NAME, b"v2", old(second, live).top}
+    assert await invalidated() == {NAME, b"v2", in_snapshot(second, live).top}
 
 
-async def test_the_admin_port_confines_a_tenant_and_gives_no_data(site: Site, admin: Peer) -> None:
+async def test_admin_snapshot_calls_confine_a_tenant_and_return_no_file_data(site: Site, admin: Peer) -> None:
     own, other = await sample(admin, b"visited"), await sample(admin, b"unvisited")
-    theirs = await snap(admin, other.top)
+    other_snapshot = await snap(admin, other.top)
     for name, terms in (("may", {"snapshots": True}), ("may-not", {}), ("no-owner", USER | {"snapshots": True})):
         await site.grant(name, path=b"visited", **terms)
 
-    async def works(who: str, method: str, path: bytes = b"visited", **request: Any) -> bool:
-        async with line(site.client(who)) as call:
-            asked = pb.Request(**request).SerializeToString()
-            return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=asked), Failure)
+    async def works(identity: str, method: str, path: bytes = b"visited", **request: Any) -> bool:
+        async with line(site.client(identity)) as call:
+            raw_request = pb.Request(**request).SerializeToString()
+            return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=raw_request), Failure)
 
     create = pb.CreateSnapshot(ino=own.top, name=b"v1", scope=Scope.BACKUP)
-    for who in ("may-not", "no-owner", "may"):
-        assert await works(who, "Change", create_snapshot=create) == (who == "may")
-    (mine,) = catalog.of_directory(site.server.store, admin.attached.volume_id, own.top)
-    assert mine.scope is Scope.USER
-    assert await works("may-not", "Read", readdir=pb.ReadDir(ino=old(mine.number, own).top))
+    for identity in ("may-not", "no-owner", "may"):
+        assert await works(identity, "Change", create_snapshot=create) == (identity == "may")
+    (own_snapshot,) = catalog.of_directory(site.server.store, admin.attached.volume_id, own.top)
+    assert own_snapshot.scope is Scope.USER
+    assert await works("may-not", "Read", readdir=pb.ReadDir(ino=in_snapshot(own_snapshot.number, own).top))
     for path in (b"visited", b"unvisited"):
         assert await works("may", "Read", path, getattr=pb.GetAttr(ino=own.top)) == (path == b"visited")
-    assert not await works("may", "Read", readdir=pb.ReadDir(ino=old(theirs, other).top))
+    assert not await works("may", "Read", readdir=pb.ReadDir(ino=in_snapshot(other_snapshot, other).top))
     assert not await works("may", "Read", list_snapshots=pb.ListSnapshots(ino=other.top))
     assert not await works("may", "Read", read_slices=pb.ReadSlices(ino=own.file, chunks=1))
-    assert not await works("may", "Read", delete_snapshot=pb.DeleteSnapshot(number=mine.number))
-    assert not await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=theirs))
-    assert await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=mine.number))
+    assert not await works("may", "Read", delete_snapshot=pb.DeleteSnapshot(number=own_snapshot.number))
+    assert not await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=other_snapshot))
+    assert await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=own_snapshot.number))

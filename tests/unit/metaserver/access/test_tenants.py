@@ -1,4 +1,4 @@
-"""A mount grant confines the calls of the admin port, and the changelog says who did what."""
+"""A mount grant confines calls to the admin port, and the changelog records the identity behind each change."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ READS = ("Admin.InodeInfo", "Admin.Summary", "Admin.GetQuota")
 
 @pytest.fixture
 async def w(tmp_path):
-    """bob has a grant for /own. /own/link and /secret/file are one file."""
+    """A server on which bob has a grant for /own. /own/link and /secret/file are hard links to one file."""
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         await site.admin.make_volume("other")
         peer = await site.admin.peer(client="secret-host")
         inos = {b"": peer.root}
         for path in (b"own", b"own/sub", b"own/closed", b"own/closed/inner", b"secret", b"owner"):
-            above, _, name = path.rpartition(b"/")
+            parent_path, _, name = path.rpartition(b"/")
             mode = 0o700 if name == b"closed" else 0o755
-            inos[path] = ino_of(await peer.change(mkdir=pb.MkDir(parent=inos[above], name=name, mode=mode)))
+            inos[path] = ino_of(await peer.change(mkdir=pb.MkDir(parent=inos[parent_path], name=name, mode=mode)))
         file = ino_of(await peer.create(b"file", inos[b"secret"]))
         assert not (await peer.change(link=pb.Link(ino=file, parent=inos[b"own"], name=b"link"))).errno
         await site.grant("bob", path=b"own", quotas=True)
@@ -37,7 +37,7 @@ async def w(tmp_path):
 
 
 @pytest.mark.full
-async def test_answers_about_the_outside_do_not_tell_what_exists(w):
+async def test_denials_do_not_reveal_what_exists_outside_the_grant(w):
     before = w.site.server.store.index_applied
     places = [("vol", path) for path in (b"", b"secret", b"missing", b"owner", b"secret/file/x", b"own/..", b"own/../secret")]
     places += [("other", b"own"), ("none", b"own"), ("", b"")]
@@ -57,21 +57,21 @@ async def test_answers_about_the_outside_do_not_tell_what_exists(w):
     assert (await w.bob.ok("Admin.InodeInfo", volume="vol", ino=w.file)).paths == [b"/own/link"]
 
 
-async def test_quotas_are_set_only_below_the_directory_and_with_the_right(w):
-    for whose in ({"path": b"own"}, {"path": b"own/."}, {"number": w.inos[b"own"]}, {"kind": 1}, {"path": b"secret"}):
-        await w.admin.ok("Admin.SetQuota", account={"volume": "vol"} | whose, inodes=100)
-        assert is_denied(await w.bob("Admin.SetQuota", account={"volume": "vol"} | whose, unset=True))
+async def test_a_tenant_sets_quotas_only_below_its_directory_and_with_the_quota_right(w):
+    for account in ({"path": b"own"}, {"path": b"own/."}, {"number": w.inos[b"own"]}, {"kind": 1}, {"path": b"secret"}):
+        await w.admin.ok("Admin.SetQuota", account={"volume": "vol"} | account, inodes=100)
+        assert is_denied(await w.bob("Admin.SetQuota", account={"volume": "vol"} | account, unset=True))
     below = {"volume": "vol", "path": b"own/sub"}
     await w.bob.ok("Admin.SetQuota", account=below, inodes=5)
     pages = await outcome_of(w.bob.start("Admin.ListQuotas", volume="vol", all=True))
-    assert [one.path for page in pages for one in page.quotas] == ["/own", "/own/sub"]
+    assert [quota.path for page in pages for quota in page.quotas] == ["/own", "/own/sub"]
     assert is_denied(await w.bob("Admin.GetQuota", volume="vol", kind=1))
     for terms in ({}, {"quotas": True, "mode": Mode.READ_ONLY}):
         await w.site.grant("bob", path=b"own", **terms)
         assert is_denied(await w.bob("Admin.SetQuota", account=below, inodes=6))
 
 
-async def test_removing_a_tree_obeys_the_directory_the_mode_and_the_users(w):
+async def test_remove_tree_respects_the_path_mode_and_users_of_the_grant(w):
     async def remove(path=b"own/sub", **fields):
         return await w.bob("Admin.RemoveTree", volume="vol", path=path, uid=0, **fields)
 
@@ -95,47 +95,50 @@ async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
         assert is_denied(await w.bob("Admin.InodeInfo", volume="vol", path=path))
     assert "is gone" in (await w.bob("Admin.InodeInfo", volume="vol", ino=w.inos[b"own/closed/inner"])).text
     summary = await w.bob.ok("Admin.Summary", volume="vol", path=b"own", depth=2, entries=5)
-    names = {one.name for one in summary.nodes}
+    names = {node.name for node in summary.nodes}
     assert b"sub" in names
     assert names.isdisjoint({b"closed", b"inner", b"hidden"})
     assert is_denied(await w.bob("Admin.Summary", volume="vol", path=b"own/closed"))
     assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own"))
 
 
-async def test_watching_shows_no_outside_path_and_no_other_client(w):
+async def test_a_tenants_changelog_shows_no_outside_path_and_no_other_client(w):
     own, secret = w.inos[b"own"], w.inos[b"secret"]
     await w.peer.change(rename=pb.Rename(parent=own, name=b"sub", parent2=secret, name2=b"secret-sub"))
     await w.peer.create(b"secret-file", w.inos[b"own/sub"])
     await w.peer.unlink(b"secret-file", w.inos[b"own/sub"])
     await w.peer.change(rename=pb.Rename(parent=secret, name=b"secret-sub", parent2=own, name2=b"back"))
     for path in ("own", "own/back"):
-        seen = await changes(w.bob, volume="vol", path=path)
-        assert [(one.path, one.new_path) for one in seen[-2:]] == [("/own/sub", ""), ("", "/own/back")]
-        assert "secret" not in str(seen)
+        events = await changes(w.bob, volume="vol", path=path)
+        assert [(event.path, event.new_path) for event in events[-2:]] == [("/own/sub", ""), ("", "/own/back")]
+        assert "secret" not in str(events)
 
 
 @pytest.mark.full
 async def test_the_changelog_and_the_status_name_the_identity(w):
     peer = await w.site.client("bob").peer(subdir=b"own", client="admin")
     await peer.create(b"mine")
-    assert ("bob", "admin") in [(one.identity, one.client) for one in (await w.admin.ok("Admin.Status")).sessions]
+    assert ("bob", "admin") in [(session.identity, session.client) for session in (await w.admin.ok("Admin.Status")).sessions]
     await w.bob.ok("Admin.SetQuota", account={"volume": "vol", "path": "own/sub"}, inodes=5)
     await w.bob.ok("Admin.RemoveTree", volume="vol", path=b"own/sub")
     await w.admin.ok("Admin.SetQuota", account={"volume": "vol", "path": "secret"}, inodes=5)
-    seen = await changes(w.bob, volume="vol", path="own")
-    assert [(one.op, one.path) for one in seen[-2:]] == [("set_quota", "/own/sub"), ("remove_tree", "/own/sub")]
+    events = await changes(w.bob, volume="vol", path="own")
+    assert [(event.op, event.path) for event in events[-2:]] == [("set_quota", "/own/sub"), ("remove_tree", "/own/sub")]
     await w.bob.ok("Admin.SetQuota", account={"volume": "vol", "path": "own/closed"}, inodes=5)
     await w.admin.ok("Admin.RevokeGrant", name="bob")
     await peer.ending()
-    last = {one.op: one.identity for one in await changes(w.admin)}
+    last = {event.op: event.identity for event in await changes(w.admin)}
     assert {last[op] for op in ("open_session", "create", "set_quota", "remove_tree")} == {"bob"}
     assert {last[op] for op in ("create_volume", "revoke_grant")} == {"admin"}
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", ["Admin.RemoveTree", "Admin.SetQuota"])
-async def test_a_call_that_has_waited_for_a_leaseholder_does_not_outlast_its_grant(w, monkeypatch, method):
-    """A tenant could block its own removal of a tree. Revoking its grant ended the blocking session, and so set it off."""
+async def test_a_call_waiting_for_a_leaseholder_fails_when_its_grant_is_revoked(w, monkeypatch, method):
+    """Regression: a tenant could block its own `RemoveTree` with a lease.
+
+    Revoking its grant closed the blocking session, which let the removal proceed.
+    """
     holder = await w.site.client("bob").peer(subdir=b"own", leases=True, acknowledges=True)
     assert (await holder.change(mkdir=pb.MkDir(parent=w.inos[b"own/sub"], name=b"leased"))).lease.ino
     leases, place = w.site.server.leader_state.leases, {"volume": "vol", "path": b"own/sub"}

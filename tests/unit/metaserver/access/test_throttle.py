@@ -44,19 +44,19 @@ def pairs(store: MemoryStore) -> list[tuple[bytes, bytes]]:
 
 
 def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkDir]:
-    """Applying a mkdir takes so much CPU time. Returns a list that gets each one."""
+    """Make applying each mkdir use `seconds` of CPU time. Return a list to which each applied mkdir is appended."""
     real, applied = machine.OPS[ops.MkDir], []
 
-    def slowly(*arguments: Any) -> ops.Result:
+    def apply_slowly(*arguments: Any) -> ops.Result:
         applied.append(arguments[-1])
         burn(seconds)
         return real.apply(*arguments)
 
-    monkeypatch.setitem(machine.OPS, ops.MkDir, real._replace(apply=slowly))
+    monkeypatch.setitem(machine.OPS, ops.MkDir, real._replace(apply=apply_slowly))
     return applied
 
 
-def test_one_freeze_is_forgiven_and_a_second_costs_the_caches_for_a_while() -> None:
+def test_one_slow_acknowledgement_is_tolerated_and_a_second_suspends_caching() -> None:
     client = Throttle()
     client.delayed(5, 100)
     assert client.uncached_until_s < 100
@@ -72,44 +72,52 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     monkeypatch.setattr(throttle, "DELAY_MAX_S", 0)
     monkeypatch.setattr(acknowledgements, "SLOW_S", 0.1)
     writer, reader = await claim(site, "a", "writer", acknowledges=True), await claim(site, "a", acknowledges=True)
-    waiting = site.server.leader_state.tables.acknowledgements
+    ack_table = site.server.leader_state.tables.acknowledgements
     await reader.lookup(b"f")
     stream = live(site, reader).stream
     await writer.send_requests(pb.Request(id=99, seq=99, create=pb.Create(parent=writer.root, name=b"f")))
-    await until(lambda: waiting.look() and stream.ending is UNCACHED, "the end of the stream")
-    waiting.leave(stream)
+    await until(lambda: ack_table.check_deadlines() and stream.ending is UNCACHED, "the end of the stream")
+    ack_table.leave(stream)
     site.server.leader_state.tables.interest.leave(stream)  # as when its lease has run out
     resume = {"session": reader.attached.session, "secret": reader.attached.secret}
-    for again in [await claim(site, "a", acknowledges=True, **how) for how in (resume, {})]:
-        assert (again.attached.uncached, again.attached.renews, again.attached.cached_opens) == (True, False, False)
-        await again.lookup(b"g")
+    for new_reader in [await claim(site, "a", acknowledges=True, **attach_fields) for attach_fields in (resume, {})]:
+        assert (new_reader.attached.uncached, new_reader.attached.renews, new_reader.attached.cached_opens) == (
+            True,
+            False,
+            False,
+        )
+        await new_reader.lookup(b"g")
     ino_of(await writer.create(b"g"))
-    assert not waiting.unfinished
+    assert not ack_table.unfinished
     assert not (await claim(site, "b", acknowledges=True)).attached.uncached
     stream.lane.throttle.uncached_until_s = 0
     await survey(site)
-    assert (await again.ending())[2] == CACHES_AGAIN.detail
+    assert (await new_reader.ending())[2] == CACHES_AGAIN.detail
     assert not (await claim(site, "a", acknowledges=True, **resume)).attached.uncached
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: pytest.MonkeyPatch, snapshot: bool) -> None:
+def test_a_costly_entry_is_applied_in_steps_without_exposing_partial_state(
+    monkeypatch: pytest.MonkeyPatch, snapshot: bool
+) -> None:
     applied = make_costly(monkeypatch, 0.002)
     monkeypatch.setattr(stepwise, "STEP_S", 0.003)
     stores, steps = [MemoryStore(), MemoryStore()], []
     for store, may_pause in zip(stores, (False, True), strict=True):
         applier = Applier(store, may_pause=may_pause)
-        made = applier.apply(1, 1, b"", Proposal(1, (ops.Item(0, 0, 0, ops.CreateVolume("vol", "{}", 0, 0, 0o755)),)))[0]
-        take = wire.accept(pb.Request(create_snapshot=pb.CreateSnapshot(ino=made.inode.ino, name=b"s")), "create_snapshot")
-        first = (ops.Item(0, 0, 0, take),) if snapshot else ()
-        assert not any(one.errno for one in applier.apply(2, 1, b"", Proposal(2, first, made.first)))
-        raws = [pb.Request(mkdir=pb.MkDir(parent=made.inode.ino, name=b"%d" % at)) for at in range(20)]
-        entry = Proposal(3, tuple([ops.Item(0, 0, 0, wire.accept(one, "mkdir")) for one in raws]), made.first)
+        new_volume = applier.apply(1, 1, b"", Proposal(1, (ops.Item(0, 0, 0, ops.CreateVolume("vol", "{}", 0, 0, 0o755)),)))[0]
+        snapshot_op = wire.accept(
+            pb.Request(create_snapshot=pb.CreateSnapshot(ino=new_volume.inode.ino, name=b"s")), "create_snapshot"
+        )
+        first = (ops.Item(0, 0, 0, snapshot_op),) if snapshot else ()
+        assert not any(outcome.errno for outcome in applier.apply(2, 1, b"", Proposal(2, first, new_volume.first)))
+        requests = [pb.Request(mkdir=pb.MkDir(parent=new_volume.inode.ino, name=b"%d" % number)) for number in range(20)]
+        entry = Proposal(3, tuple([ops.Item(0, 0, 0, wire.accept(request, "mkdir")) for request in requests]), new_volume.first)
         before, count = pairs(store), itertools.count(1)
         while (results := applier.apply(3, 1, b"", entry)) is UNFINISHED:
             assert pairs(store) == before
             next(count)
-        assert [one.errno for one in results] == [0] * 20
+        assert [outcome.errno for outcome in results] == [0] * 20
         steps.append(next(count))
     assert steps[0] == 1
     assert steps[1] >= 9
@@ -118,7 +126,9 @@ def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: p
 
 
 @pytest.mark.full
-async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_with_costly_changes_is_limited_to_one_change_per_entry(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     costly, other = await claim(site, "a"), await claim(site, "b")
     make_costly(monkeypatch, 0.012)
     writes, sizes = site.server.leader_state.writes, []
@@ -126,18 +136,21 @@ async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site,
     monkeypatch.setattr(writes, "_submit_entry", lambda *entry: (sizes.append(len(entry[2])), submit(*entry)))
     for first in (1, 11):
         sizes.clear()
-        burst = [pb.Request(seq=at, mkdir=pb.MkDir(parent=costly.root, name=b"%d" % at)) for at in range(first, first + 10)]
-        assert not any(one.errno for one in await costly.ask(burst))
+        burst = [
+            pb.Request(seq=number, mkdir=pb.MkDir(parent=costly.root, name=b"%d" % number))
+            for number in range(first, first + 10)
+        ]
+        assert not any(reply.errno for reply in await costly.ask(burst))
         assert max(sizes) <= throttle.CHANGES_FIRST
     assert sizes == [1] * 10
-    await other.ask([pb.Request(seq=at, unlink=pb.Unlink(parent=other.root, name=b"none")) for at in range(1, 200)])
+    await other.ask([pb.Request(seq=number, unlink=pb.Unlink(parent=other.root, name=b"none")) for number in range(1, 200)])
     assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("step_s", "paced_max"), [(0.0002, math.inf), (0.002, 5)])
 async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, step_s: float, paced_max: float) -> None:
-    """After `rm -r`, all mounts of a machine had only one change under way, for up to a minute."""
+    """Regression: after `rm -r`, all mounts of a machine were limited to one change in flight, for up to a minute."""
     peer = await claim(site, "a")
     run = ops.Run((ops.RmDir(peer.root, b"d", ops.ROOT),) * 200, (0,) * 200)
     item = ops.Item(peer.attached.session, 1, 0, run)
@@ -153,45 +166,47 @@ async def test_a_run_of_cheap_steps_does_not_hide_costly_changes(site: Site) -> 
     assert live(site, peer).stream.lane.throttle.paced_max == 1
 
 
-async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_step_of_a_run_counts_as_a_change_in_flight(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, writes, counts = await claim(site, "a"), site.server.leader_state.writes, list[int]()
-    own, submit = live(site, peer).stream.lane.throttle, writes.submit
-    monkeypatch.setattr(writes, "submit", lambda *given, **options: (counts.append(own.changes), submit(*given, **options)))
-    steps = [pb.Request(mkdir=pb.MkDir(parent=peer.root, name=b"%d" % at)) for at in range(20)]
+    peer_throttle, submit = live(site, peer).stream.lane.throttle, writes.submit
+    monkeypatch.setattr(
+        writes, "submit", lambda *args, **options: (counts.append(peer_throttle.changes), submit(*args, **options))
+    )
+    steps = [pb.Request(mkdir=pb.MkDir(parent=peer.root, name=b"%d" % number)) for number in range(20)]
     assert not (await peer.change(run=pb.Run(steps=steps))).errno
-    assert (max(counts), own.changes) == (20, 0)
+    assert (max(counts), peer_throttle.changes) == (20, 0)
 
 
 @pytest.mark.full
-async def test_a_change_through_a_mirror_is_answered_after_the_same_administrator_has_filled_its_throttle(
+async def test_a_relayed_change_completes_after_the_same_admin_fills_its_throttle(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The two mounts had one throttle but two shares. The results woke only one share, so the other mount waited forever."""
+    """Regression: the two mounts had one throttle but two shares. Results woke only one share, so the other mount hung."""
     await site.grant("mirror", Role.MIRROR)
-    direct, writes, held = await site.admin.peer(), site.server.leader_state.writes, []
-    same = pb.OnBehalf(identity="admin", address="127.0.0.1", grant_json=direct.attached.grant_json)
-    relayed = await site.client("mirror").peer(relayed=True, on_behalf=same)
+    direct, writes, held_submits = await site.admin.peer(), site.server.leader_state.writes, []
+    as_admin = pb.OnBehalf(identity="admin", address="127.0.0.1", grant_json=direct.attached.grant_json)
+    relayed = await site.client("mirror").peer(relayed=True, on_behalf=as_admin)
     lane = live(site, relayed).stream.lane
-    steps = [pb.Request(mkdir=pb.MkDir(parent=direct.root, name=b"%d" % at)) for at in range(20)]
+    steps = [pb.Request(mkdir=pb.MkDir(parent=direct.root, name=b"%d" % number)) for number in range(20)]
     with monkeypatch.context() as patch:
-        patch.setattr(writes, "submit", lambda *given, **_: held.append(given))
+        patch.setattr(writes, "submit", lambda *args, **_: held_submits.append(args))
         await direct.send_requests(pb.Request(id=1, seq=1, run=pb.Run(steps=steps)))
-        await until(lambda: held, "the run")
-        created = asyncio.create_task(relayed.create(b"f"))
-        await until(lambda: len(held) == 2 or (lane.is_write_blocked and not lane.share.is_due), "the second change")
-    for given in held:
-        writes.submit(*given)
-    ino_of(await created)
+        await until(lambda: held_submits, "the run")
+        create_task = asyncio.create_task(relayed.create(b"f"))
+        await until(lambda: len(held_submits) == 2 or (lane.is_write_blocked and not lane.share.is_due), "the second change")
+    for args in held_submits:
+        writes.submit(*args)
+    ino_of(await create_task)
 
 
 @pytest.mark.full
-async def test_streams_from_before_and_after_a_new_role_have_no_throttle_in_common(site: Site) -> None:
-    before = live(site, await claim(site, "a"))
+async def test_streams_from_before_and_after_a_role_change_have_separate_throttles(site: Site) -> None:
+    old_session = live(site, await claim(site, "a"))
     await site.grant("team", Role.ADMIN)
-    old, new = before.stream.lane, live(site, await claim(site, "a")).stream.lane
+    old, new = old_session.stream.lane, live(site, await claim(site, "a")).stream.lane
     assert old.share is not new.share
     assert old.throttle is not new.throttle
-    item = ops.Item(before.id, 1, 0, ops.RmDir(before.root, b"d", ops.ROOT))
+    item = ops.Item(old_session.id, 1, 0, ops.RmDir(old_session.root, b"d", ops.ROOT))
     site.server.leader_state.tables.budgets.applied([item, item], {0: 0.05, 1: 0.05})
     assert old.throttle.paced_max == 1
 
@@ -203,18 +218,20 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
         await hostile.send_requests(pb.Request(id=7, readlink=pb.ReadLink(ino=hostile.root)))
         assert (await hostile.ending())[1] == "stalled"
         await until(lambda: live(site, hostile) is None, "the end of the session")
-        for how, request in (({"session": hostile.attached.session, "secret": hostile.attached.secret}, 7), ({}, 0)):
+        for attach_fields, request in (({"session": hostile.attached.session, "secret": hostile.attached.secret}, 7), ({}, 0)):
             with pytest.raises(Disconnected, match="readlink request of team/node") as refused:
-                await claim(site, "a", **how)
+                await claim(site, "a", **attach_fields)
             assert refused.value.end.request == request
         third = await claim(site, "b")
         await second.send_requests(pb.Request(readlink=pb.ReadLink(ino=second.root)))
         assert "60 s more" in (await second.ending())[2]
-    assert [(await one.create(b"f")).errno for one in (other, third)] == [0, 0]
+    assert [(await peer.create(b"f")).errno for peer in (other, third)] == [0, 0]
     async with site.admin.admin_stub() as stub:
         reply = await stub.Status(admin_pb2.StatusRequest(brief=True))
     (warning,) = stall_warnings([reply])
-    assert [(one["operation"], one["place"]) for one in status.describe_server(reply)["stalls"]] == [("readlink", b"vol/a")] * 2
+    assert [(stall["operation"], stall["place"]) for stall in status.describe_server(reply)["stalls"]] == [
+        ("readlink", b"vol/a")
+    ] * 2
     assert "team/node with a token for 'vol/a'" in warning.text
     monkeypatch.setattr(stalls, "REFUSED_S", 0)
     await claim(site, "a")
@@ -226,14 +243,14 @@ async def test_a_users_stalling_commands_do_not_shut_out_the_mount(site: Site, m
     mount = await (host := site.client("team")).peer()
     commands = [await host.peer(delegation=delegation(mount.root, users=[7], groups=[7])) for _ in range(2)]
     with WATCHDOG.watching():
-        for one in commands:
-            await one.send_requests(pb.Request(readlink=pb.ReadLink(ino=one.root)))
-            assert (await one.ending())[1] == "stalled"
+        for command in commands:
+            await command.send_requests(pb.Request(readlink=pb.ReadLink(ino=command.root)))
+            assert (await command.ending())[1] == "stalled"
     assert not (await mount.create(b"f")).errno
 
 
 @pytest.mark.full
-async def test_a_users_commands_leave_sessions_for_mounts(site: Site) -> None:
+async def test_a_users_commands_cannot_use_up_the_sessions_of_a_grant(site: Site) -> None:
     await site.grant("team", sessions=8)
     mount = await (host := site.client("team")).peer()
     with pytest.raises(Disconnected):
@@ -250,7 +267,7 @@ async def test_a_change_that_stalls_the_nodes_takes_effect_once(site: Site, monk
     ino_of(await other.lookup(b"d"))
 
 
-def test_a_collection_is_not_measured_outside_watching_either() -> None:
+def test_watchdog_cpu_time_excludes_garbage_collection_even_when_not_watching() -> None:
     class Cycle:
         def __init__(self) -> None:
             self.itself = self

@@ -1,4 +1,4 @@
-"""Clients without a certificate at the admin port: what a token allows there, and what a stranger can cost."""
+"""Clients without a certificate at the admin port: what a token allows, and the limits on unauthenticated clients."""
 
 # ruff: noqa: SLF001
 from __future__ import annotations
@@ -63,7 +63,7 @@ def set_limits(site, **limits) -> admin_port.AdminPort:
 
 @pytest.mark.full
 @pytest.mark.parametrize("has_certificate", [False, True])
-async def test_an_administrators_token_makes_only_the_public_calls_in_its_directory(site, has_certificate):
+async def test_an_admins_token_allows_only_public_calls_in_its_directory(site, has_certificate):
     async with line(site.admin) if has_certificate else bearer(site, "") as call:
         call.metadata = bearing(token(site, "admin"))
         for method in METHODS:
@@ -81,10 +81,10 @@ async def test_an_administrators_token_makes_only_the_public_calls_in_its_direct
             assert is_denied(await call("Changelog.Stat"))
 
 
-async def test_bad_credentials_never_reach_grpc_and_gain_nothing_from_an_open_connection(site, monkeypatch, caplog):
-    good, passed = token(site), []
+async def test_bad_tokens_never_reach_grpc_and_are_refused_on_open_connections_too(site, monkeypatch, caplog):
+    valid_token, forwarded = token(site), []
     invalid = ["", "nonsense", token(site, nbf=1, exp=2), token(site, key="admin"), token(site, aud="keelfs-dashboard")]
-    useless = [token(site, "eve"), token(site, "eve", {"name": "team"}), token(site, limit={"networks": ["10.0.0.0/8"]})]
+    unauthorized = [token(site, "eve"), token(site, "eve", {"name": "team"}), token(site, limit={"networks": ["10.0.0.0/8"]})]
 
     async def require_refusal(call, text):
         call.metadata = bearing(text)
@@ -93,24 +93,24 @@ async def test_bad_credentials_never_reach_grpc_and_gain_nothing_from_an_open_co
 
     async with bearer(site, "") as call:
         with monkeypatch.context() as patch:
-            patch.setattr(admin_port._Server, "write", lambda _, data: passed.append(data))
-            for text in invalid + useless:
+            patch.setattr(admin_port._Server, "write", lambda _, data: forwarded.append(data))
+            for text in invalid + unauthorized:
                 await require_refusal(call, text)
-        assert not passed
-        call.metadata = bearing(good)
+        assert not forwarded
+        call.metadata = bearing(valid_token)
         await call.ok("Health.Check")
-        for text in invalid + useless:
+        for text in invalid + unauthorized:
             await require_refusal(call, text)
-    assert good[:40] not in repr([vars(record) for record in caplog.records])
+    assert valid_token[:40] not in repr([vars(record) for record in caplog.records])
 
 
-async def test_a_new_connection_takes_a_burst_of_calls_with_the_longest_token(site):
+async def test_a_new_connection_accepts_a_burst_of_calls_with_a_maximum_size_token(site):
     text = token(site, padding="x" * ((TOKEN_BYTES_MAX - len(token(site))) * 3 // 4 - 20))
     async with bearer(site, text) as call:
         await asyncio.gather(*(call.ok("Health.Check") for _ in range(4)))
 
 
-async def test_a_token_that_is_wider_than_its_grant_gets_the_grant(site):
+async def test_a_token_wider_than_its_grant_is_limited_to_the_grant(site):
     await site.grant("narrow", path=b"a")
     async with bearer(site, token(site, "narrow", {"path": ""}, attached=["*"])) as call:
         await call.ok("Admin.GetQuota", **OWN)
@@ -119,7 +119,7 @@ async def test_a_token_that_is_wider_than_its_grant_gets_the_grant(site):
         assert is_denied(await call("Meta.GetAttr", volume="vol", path="/"))
 
 
-async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_search(site):
+async def test_token_calls_cannot_bypass_a_directory_without_search_permission(site):
     admin = await site.admin.peer()
     await site.grant("user", users=(7,), groups=(7,))
     outer = await mkdir(admin, b"outer")
@@ -135,14 +135,14 @@ async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_sea
         assert (await outcome_of(watch)).code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_token_does_not_see_the_sessions_of_its_name(site):
+async def test_the_changelog_hides_session_ids_from_a_token_of_the_same_identity(site):
     await mkdir(await site.client("team").peer(subdir=b"a"), b"new")
     async with bearer(site, token(site)) as call, line(site.client("team")) as owner:
         assert [bool((await changes(reader, **OWN))[-1].session) for reader in (owner, call)] == [True, False]
 
 
 @pytest.mark.parametrize("end", ["expiry", "token", "grant"])
-async def test_a_watch_and_then_its_connection_end_with_the_token(site, monkeypatch, end):
+async def test_an_invalidated_token_ends_its_watch_and_starts_a_connection_timeout(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 600)
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
@@ -164,7 +164,7 @@ async def test_a_watch_and_then_its_connection_end_with_the_token(site, monkeypa
         assert client._deadline.is_set == (end == "grant"), "a renewed token keeps the connection"
 
 
-async def test_a_token_leaves_connections_and_calls_to_its_siblings_and_its_certificate(site, monkeypatch):
+async def test_one_token_cannot_use_up_the_connections_and_calls_of_its_identity(site, monkeypatch):
     monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 2)
     port, watches = set_limits(site, settled=16), []
     async with contextlib.AsyncExitStack() as stack:
@@ -181,7 +181,7 @@ async def test_a_token_leaves_connections_and_calls_to_its_siblings_and_its_cert
     await until(lambda: not (port._bearers or port._token_connections or port._unfinished or port.gate._running))
 
 
-async def test_strangers_displace_only_each_other(site):
+async def test_unauthenticated_connections_evict_only_each_other(site):
     port, (host, _, number) = set_limits(site, openings=4, settled=8, opening_s=600), site.admin.admin.rpartition(":")
     tls = ssl.create_default_context(cafile=site.certs / "ca.crt")
     async with bearer(site, token(site)) as call, line(site.admin) as admin, contextlib.AsyncExitStack() as stack:
@@ -196,7 +196,7 @@ async def test_strangers_displace_only_each_other(site):
         await admin.ok("Admin.Status")
 
 
-async def test_the_end_of_one_token_spares_the_others_on_its_connection(site, monkeypatch):
+async def test_revoking_a_token_does_not_affect_other_tokens_on_its_connection(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     port, watches = set_limits(site, opening_s=600), []
     texts = [token(site), token(site, "admin")]
@@ -219,11 +219,11 @@ async def test_a_client_queues_a_burst_instead_of_exceeding_its_limits(site, mon
     monkeypatch.setattr(admin_port, "UNFINISHED_BYTES_MAX", 1 << 20)
     async with bearer(site, token(site)) as call:
         await call.ok("Health.Check")
-        # Like Node.js, this sends all the heads that it may before the first message.
+        # Like Node.js, this client sends the headers of as many calls as it may before it sends the first message.
         check = call._channel.stream_unary(CHECK)
         burst = [check(metadata=call.metadata, timeout=60) for _ in range(20)]
         await until(lambda: site.server.ports._grpc._unfinished or burst[0].done())
-        await asyncio.gather(*(started.write(b"") for started in burst))
+        await asyncio.gather(*(pending_call.write(b"") for pending_call in burst))
         await asyncio.gather(*burst)
 
 
@@ -235,13 +235,13 @@ async def test_a_call_that_the_server_ends_first_stops_counting_as_unfinished(si
 
 
 async def test_a_call_without_a_request_is_refused(site):
-    async with channel(site.admin.admin, site.admin.credentials) as opened:
-        assert (await refused(opened.stream_unary(CHECK)(iter(()), timeout=20)))[1] == "bad-request"
+    async with channel(site.admin.admin, site.admin.credentials) as grpc_channel:
+        assert (await refused(grpc_channel.stream_unary(CHECK)(iter(()), timeout=20)))[1] == "bad-request"
 
 
 @contextlib.asynccontextmanager
-async def deaf_client(site):
-    """Yield a function that starts a call with a token. The client's flow-control window takes no reply."""
+async def non_reading_client(site):
+    """Yield a function that starts a call with a token. The client's flow-control window is zero, so it accepts no reply."""
     host, _, number = site.admin.admin.rpartition(":")
     _, writer = await asyncio.open_connection(host, int(number), ssl=ssl.create_default_context(cafile=site.certs / "ca.crt"))
     encoder, streams = Encoder(), itertools.count(1, 2)
@@ -259,12 +259,12 @@ async def deaf_client(site):
         writer.transport.abort()
 
 
-async def test_an_unread_reply_counts_and_an_unread_stream_loses_its_connection(site, monkeypatch):
+async def test_unread_replies_count_as_calls_until_revocation_closes_the_connection(site, monkeypatch):
     monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 4)
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 0.01)
     port = set_limits(site, opening_s=600)
-    async with deaf_client(site) as start, bearer(site, token(site)) as call:
+    async with non_reading_client(site) as start, bearer(site, token(site)) as call:
         start(CHECK)
         start("/grpc.health.v1.Health/Watch")
         await until(lambda: port.gate._running._used["tokens",] == 2)
@@ -275,14 +275,14 @@ async def test_an_unread_reply_counts_and_an_unread_stream_loses_its_connection(
 
 @pytest.mark.full
 @pytest.mark.parametrize("path", ["/keelfs.admin.v1.Admin/Status", "/no/such"])
-async def test_unread_refusals_cannot_take_the_calls_of_others(site, path):
+async def test_unread_refusals_cannot_use_up_the_ports_call_limit(site, path):
     port = set_limits(site)
-    async with deaf_client(site) as start, line(site.admin) as admin:
+    async with non_reading_client(site) as start, line(site.admin) as admin:
         start(path)
         (client,) = await until(lambda: port._bearers)
         client.pause_writing()  # as when its socket is full
-        for sent in itertools.takewhile(lambda _: port._bearers, itertools.count(0, 20)):
-            assert sent < admin_port.CALLS_MAX
+        for calls_sent in itertools.takewhile(lambda _: port._bearers, itertools.count(0, 20)):
+            assert calls_sent < admin_port.CALLS_MAX
             for _ in range(20):
                 start(path)
             await admin.ok("Health.Check")
@@ -293,10 +293,10 @@ def headers(block: bytes, flags: int = 4) -> bytes:
     return len(block).to_bytes(3, "big") + bytes([1, flags, 0, 0, 0, 1]) + block
 
 
-def test_only_the_first_head_of_a_stranger_is_decoded():
-    head, sent = FirstHead(), PREFACE + SETTINGS + headers(Encoder().encode({"authorization": "first"}))
-    assert not any(head.read(bytes([byte])) for byte in sent[:-1])
-    assert head.read(sent[-1:] + headers(b"\xff") + bytes(1 << 20))
+def test_only_the_first_headers_of_an_unauthenticated_client_are_decoded():
+    head, data = FirstHead(), PREFACE + SETTINGS + headers(Encoder().encode({"authorization": "first"}))
+    assert not any(head.read(bytes([byte])) for byte in data[:-1])
+    assert head.read(data[-1:] + headers(b"\xff") + bytes(1 << 20))
     assert head.authorization == "first"
 
 
@@ -310,21 +310,25 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("case", HOSTILE)
-def test_a_stranger_may_send_little_and_no_error_quotes_its_token(case):
+def test_bad_first_headers_are_refused_without_quoting_the_token(case):
     with pytest.raises(BadHead) as refusal:
         FirstHead().read(PREFACE + HOSTILE[case])
     assert "secret" not in str(refusal.value)
 
 
-async def test_an_undecodable_request_costs_one_call(site):
-    async with channel(site.admin.admin, site.admin.credentials) as opened:
+async def test_an_undecodable_request_fails_only_its_own_call(site):
+    async with channel(site.admin.admin, site.admin.credentials) as grpc_channel:
         for path in ("/grpc.health.v1.Health/Check", "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"):
             for raw, number in ((b"\xff", errno.EINVAL), (b"\n\1\xff", errno.EINVAL), (bytes(300_000), errno.E2BIG)):
-                assert await refused(opened.unary_unary(path)(raw)) == (grpc.StatusCode.INVALID_ARGUMENT, "bad-request", number)
-            await opened.unary_unary(path)(b"")
+                assert await refused(grpc_channel.unary_unary(path)(raw)) == (
+                    grpc.StatusCode.INVALID_ARGUMENT,
+                    "bad-request",
+                    number,
+                )
+            await grpc_channel.unary_unary(path)(b"")
 
 
-async def test_a_health_watcher_that_does_not_read_blocks_no_change():
+async def test_a_health_watcher_that_does_not_read_blocks_no_status_update():
     health = HealthService()
     await health.tell(clients=True, admin=True)
     async with contextlib.aclosing(health.answers.Watch(health_pb2.HealthCheckRequest(), None)) as watch:

@@ -1,4 +1,4 @@
-"""The tokens of one identity get fair parts of its limits, and connections hold bounded memory."""
+"""The tokens of one identity get fair shares of its limits, and the memory of connections is bounded."""
 
 # ruff: noqa: SLF001
 
@@ -31,49 +31,50 @@ from tests.unit.metaserver.access.token_site import claim, live, site, survey
 __all__ = ["site"]  # a fixture
 
 
-async def take_all(site: Site, path: str, labels: list[str]) -> int:
-    for taken, label in enumerate(labels):
+async def attach_until_refused(site: Site, path: str, labels: list[str]) -> int:
+    """Open a session for each label until the session limit refuses one, and return how many were opened."""
+    for count, label in enumerate(labels):
         try:
             await claim(site, path, label)
         except Disconnected as refused:
             if refused.end.reason != "too-many-sessions":
                 raise
-            return taken
+            return count
     return len(labels)
 
 
 @pytest.mark.full
-async def test_a_token_leaves_sessions_to_other_tokens_and_a_directory_to_other_directories(site: Site) -> None:
-    assert await take_all(site, "a", ["node"] * 16) == 12
-    assert await take_all(site, "a", [f"n{at}" for at in range(16)]) == 2
-    assert await take_all(site, "b", ["node"]) == 1
-    assert await take_all(site, "", ["x", "y"]) == 1, "many tokens do not raise the identity's limit"
+async def test_no_token_or_directory_can_use_all_sessions_of_an_identity(site: Site) -> None:
+    assert await attach_until_refused(site, "a", ["node"] * 16) == 12
+    assert await attach_until_refused(site, "a", [f"n{number}" for number in range(16)]) == 2
+    assert await attach_until_refused(site, "b", ["node"]) == 1
+    assert await attach_until_refused(site, "", ["x", "y"]) == 1, "many tokens do not raise the identity's limit"
 
 
-async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
-    done: list[TokenOwner] = []
-    share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
-    greedy, beside, other = TokenOwner(b"a", "1"), TokenOwner(b"a", "2"), TokenOwner(b"b", "1")
-    for owner in [greedy] * 50 + [beside, other]:
+async def test_turns_are_split_evenly_by_directory_and_then_by_token() -> None:
+    turn_order: list[TokenOwner] = []
+    share = Share(lambda: len(turn_order) * 2 * SHARED.turn_s, SHARED)
+    greedy, sibling, other = TokenOwner(b"a", "1"), TokenOwner(b"a", "2"), TokenOwner(b"b", "1")
+    for owner in [greedy] * 50 + [sibling, other]:
         lane = Lane(share, Outbox(), 1, pytest.fail, owner)
         for _ in range(10):
-            lane.enqueue(partial(done.append, owner))
+            lane.enqueue(partial(turn_order.append, owner))
     await until(lambda: not share.has_work, "all work")
-    assert [done[:20].count(one) for one in (greedy, beside, other)] == [5, 5, 10]
+    assert [turn_order[:20].count(token_owner) for token_owner in (greedy, sibling, other)] == [5, 5, 10]
 
 
 async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
-    done: list[Lane] = []
-    share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
+    turn_order: list[Lane] = []
+    share = Share(lambda: len(turn_order) * 2 * SHARED.turn_s, SHARED)
     lanes = [Lane(share, Outbox(), 1, pytest.fail, TokenOwner(place, "node")) for place in (b"a", b"b")]
     lanes[0].stream.recalls = 1
     for lane in lanes * 10:
-        lane.enqueue(partial(done.append, lane))
+        lane.enqueue(partial(turn_order.append, lane))
     await until(lambda: not share.has_work, "all work")
-    assert done[:10].count(lanes[1]) == 5
+    assert turn_order[:10].count(lanes[1]) == 5
 
 
-async def test_two_claims_of_one_identity_are_not_alone(site: Site) -> None:
+async def test_tokens_for_two_directories_switch_an_identity_to_the_shared_allowance(site: Site) -> None:
     state = site.server.leader_state
     state.tables.budgets._places.clear()  # the administrator has left
     share = live(site, await claim(site, "a")).stream.lane.share
@@ -83,35 +84,36 @@ async def test_two_claims_of_one_identity_are_not_alone(site: Site) -> None:
     assert share.allowance == SHARED
 
 
-def test_only_tokens_above_their_fair_part_are_in_excess() -> None:
-    sizes = [(TokenOwner(b"a", str(at)), 10) for at in range(9)] + [(TokenOwner(b"b", "0"), 40), (TokenOwner(b"c", "0"), 5)]
+def test_only_tokens_above_their_fair_share_are_in_excess() -> None:
+    sizes = [(TokenOwner(b"a", str(number)), 10) for number in range(9)] + [
+        (TokenOwner(b"b", "0"), 40),
+        (TokenOwner(b"c", "0"), 5),
+    ]
     assert not list(excess(sizes, int, 136))
     assert list(excess(sizes, int, 90)) == [([10], 5.0)] * 9
 
 
 @pytest.mark.full
-async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_open_files_id_allocations_and_clones_are_limited_per_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budgets, "OPEN_MAX", 8)
     monkeypatch.setattr(open_files, "RESTRICTED_MAX", 1)
     monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.ALLOCATION_MAX // 32)
     greedy, modest = await claim(site, "a"), await claim(site, "b")
-    for at, peer in enumerate([greedy] * 8 + [modest] * 2):
-        ino_of(await peer.create(b"%d" % at))
+    for number, peer in enumerate([greedy] * 8 + [modest] * 2):
+        ino_of(await peer.create(b"%d" % number))
     await survey(site)
     assert [(await peer.create(b"more")).errno for peer in (greedy, modest)] == [errno.ENFILE, 0]
     allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
-    assert [(await one.change(allocate_ids=allocation)).errno for one in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
+    assert [(await client.change(allocate_ids=allocation)).errno for client in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
     identity, *_, token = live(site, greedy).stream.budget.levels
     assert token.clones._value < identity.clones._value
 
 
 @pytest.mark.full
-async def test_unfinished_frames_count_at_once_against_their_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partial_frames_count_toward_their_tokens_memory_immediately(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 4 << 20)
     modest, greedy = await claim(site, "b"), [await claim(site, "a") for _ in range(8)]
-    lanes = [live(site, one).stream.lane for one in (modest, *greedy)]
+    lanes = [live(site, client).stream.lane for client in (modest, *greedy)]
     share = lanes[0].share
     for peer, lane in zip((modest, *greedy), lanes, strict=True):
         peer._stream._transport.write((8 << 20).to_bytes(4, "big") + bytes(500_000))
@@ -123,13 +125,15 @@ async def test_unfinished_frames_count_at_once_against_their_token(site: Site, m
     await until(lambda: not share.memory_bytes and not share.large_lanes, "the end of the connections")
 
 
-async def test_unsent_answers_and_the_rest_of_a_frame_count_at_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unsent_replies_and_queued_requests_count_toward_the_memory_limit(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 2 << 20)
-    deaf = await claim(site, "a")
-    stream, attribute = live(site, deaf).stream, {"ino": ino_of(await deaf.create(b"f")), "name": b"user.a"}
-    assert not (await deaf.change(setxattr=pb.SetXattr(value=bytes(30_000), **attribute))).errno
-    deaf._stream._transport.pause_reading()
-    await deaf.send_requests(*[pb.Request(getxattr=pb.GetXattr(**attribute))] * 4000)
+    peer = await claim(site, "a")
+    stream, attribute = live(site, peer).stream, {"ino": ino_of(await peer.create(b"f")), "name": b"user.a"}
+    assert not (await peer.change(setxattr=pb.SetXattr(value=bytes(30_000), **attribute))).errno
+    peer._stream._transport.pause_reading()
+    await peer.send_requests(*[pb.Request(getxattr=pb.GetXattr(**attribute))] * 4000)
     await until(lambda: stream.ending is OVERFULL, "the end of the stream")
     assert (stream.lane.share.memory_bytes, stream.lane.share.held_bytes) == (0, 0)
 

@@ -1,4 +1,4 @@
-"""Tokens at a real server, with our own frames and our own JWTs."""
+"""Tokens at a real server, tested with hand-built frames and JWTs."""
 
 from __future__ import annotations
 
@@ -80,17 +80,17 @@ async def holder(tmp_path: Path) -> AsyncIterator[Holder]:
 
 
 @pytest.mark.full
-async def test_a_token_reaches_an_attached_volume_only_if_it_names_it_and_has_a_grant(holder: Holder) -> None:
+async def test_a_token_reaches_an_attached_volume_only_if_listed_and_granted(holder: Holder) -> None:
     """Invariant A4."""
     await holder.site.admin.make_volume("other")
-    named, every = (
-        signed(holder.certs, attached=one, limit=LIMIT | {"mode": "read-only"}) for one in (["other", "vol"], ["*"])
+    listing_token, wildcard_token = (
+        signed(holder.certs, attached=volumes, limit=LIMIT | {"mode": "read-only"}) for volumes in (["other", "vol"], ["*"])
     )
-    assert "has no grant" in await holder.refusal(named, b"", volume="other")
+    assert "has no grant" in await holder.refusal(listing_token, b"", volume="other")
     await holder.site.grant("team", volume="*")
     for token in (signed(holder.certs), signed(holder.certs, attached=["third"])):
         assert "--cross-junctions" in await holder.refusal(token, b"", volume="other")
-    for token in (named, every):
+    for token in (listing_token, wildcard_token):
         peer = await holder.attach(token, b"", volume="other")
         assert json.loads(peer.attached.grant_json)["mode"] == "read-only"
         assert "the token is for 'vol/team'" in await holder.refusal(token, b"")
@@ -107,7 +107,7 @@ def test_a_token_for_a_directory_of_all_volumes_stays_in_that_directory(tmp_path
     assert tokens.parse(signed(tmp_path, attached=["*"], limit=LIMIT | {"volume": "*"})).limit_in("vol").path == b"team"
 
 
-def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(tmp_path: Path) -> None:
+def test_a_cached_token_is_still_checked_for_expiry_and_a_trusted_ca(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path)
     first = tokens.verify(text, trusted, "", time.time(), volume="vol")
@@ -118,17 +118,17 @@ def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(t
         tokens.verify(text, frozenset(), "", time.time(), volume="vol")
 
 
-def test_a_token_that_nobody_uses_is_forgotten(tmp_path: Path) -> None:
+def test_an_unused_token_is_dropped_from_the_cache(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
-    kept = weakref.ref(tokens.verify(signed(tmp_path), trusted, "", time.time(), volume="vol").token)
-    assert kept() is None
+    token_ref = weakref.ref(tokens.verify(signed(tmp_path), trusted, "", time.time(), volume="vol").token)
+    assert token_ref() is None
 
 
 def test_an_overlong_token_is_not_hashed_whole() -> None:
-    with mock.patch.object(tokens, "hashlib", wraps=hashlib) as seen, pytest.raises(Denied, match="longer"):
+    with mock.patch.object(tokens, "hashlib", wraps=hashlib) as hashlib_spy, pytest.raises(Denied, match="longer"):
         tokens.verify("x" * (8 << 20), frozenset(), "", time.time(), volume="vol")
-    assert sum(len(call.args[0]) for call in seen.sha256.call_args_list) <= TOKEN_BYTES_MAX + 1
+    assert sum(len(call.args[0]) for call in hashlib_spy.sha256.call_args_list) <= TOKEN_BYTES_MAX + 1
 
 
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
@@ -145,36 +145,40 @@ async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> Non
         "altered": [
             f"{head}.{signed(certs, label='other').split('.')[1]}.{signature}",
             signed(certs, "admin", key="team"),
-            *(signed(certs, header=one) for one in ({"alg": "none"}, {"alg": "HS256"}, {"typ": "JWT"})),
+            *(signed(certs, header=header) for header in ({"alg": "none"}, {"alg": "HS256"}, {"typ": "JWT"})),
             *("..", "ü.ü.ü", base64.b64encode(b"[" * 9000).decode() + ".."),
         ],
         "longer": [signed(certs, more="x" * 20_000)],
-        "attached volumes": [signed(certs, attached=one) for one in ("other", None, [7], [[]], {"a": 1}, [""], ["a/b"])],
+        "attached volumes": [
+            signed(certs, attached=volumes) for volumes in ("other", None, [7], [[]], {"a": 1}, [""], ["a/b"])
+        ],
         "at most 128 attached": [signed(certs, attached=[f"v{number}" for number in range(129)])],
         "another service": [signed(certs, aud="other")],
         "does not trust": [signed(tmp_path / "foreign")],
         "client certificate": [signed(certs, "server"), signed(certs, "ca")],
-        "mount grant": [signed(certs, "admin", limit=one) for one in limits],
+        "mount grant": [signed(certs, "admin", limit=limit) for limit in limits],
         "not an administrator": [signed(certs, limit=LIMIT | {"name": "admin"})],
         "the address": [signed(certs, limit=LIMIT | {"networks": ["10.0.0.0/8"]})],
-        "the token is for": [signed(certs, limit=LIMIT | one) for one in ({"path": "team/below"}, {"volume": "other"})],
+        "the token is for": [
+            signed(certs, limit=LIMIT | override) for override in ({"path": "team/below"}, {"volume": "other"})
+        ],
     }
-    for why, texts in cases.items():
+    for message, texts in cases.items():
         for text in texts:
-            assert why in await holder.refusal(text)
+            assert message in await holder.refusal(text)
     assert "relaying" in await holder.refusal(signed(certs, "admin", limit=LIMIT | {"name": "admin"}), relayed=True)
     assert ino_of(await (await holder.attach(signed(certs))).create(b"file"))
 
 
 @pytest.mark.full
-def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
+def test_garbage_in_any_part_of_a_token_raises_only_denied(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     texts = [signed(tmp_path, header={name: value}) for name in ("alg", "typ", "x5c", "crit") for value in GARBAGE]
     texts += [signed(tmp_path, **{name: value}) for name in ("aud", "nbf", "exp", "label", "limit") for value in GARBAGE]
     texts += [signed(tmp_path, limit=LIMIT | {name: value}) for name in ("name", "role", "volume", "mode") for value in GARBAGE]
     der, rng = ssl.PEM_cert_to_DER_cert((tmp_path / "team.crt").read_text()), random.Random(1)
-    for at in range(len(der)):  # the token's signature stays valid, so the damage reaches every parser
-        damaged = der[:at] + bytes([der[at] ^ rng.randrange(8, 128)]) + der[at + 1 :]
+    for offset in range(len(der)):  # the token's signature stays valid, so the damage reaches every parser
+        damaged = der[:offset] + bytes([der[offset] ^ rng.randrange(8, 128)]) + der[offset + 1 :]
         texts.append(signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}))
     trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
     assert tokens.verify(signed(tmp_path), trusted, "127.0.0.1", time.time(), volume="vol").certificate.roots == trusted
@@ -199,7 +203,7 @@ async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> Non
 
 
 @pytest.mark.full
-async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> None:
+async def test_a_token_session_cannot_bypass_a_directory_without_search_permission(holder: Holder) -> None:
     closed = await mkdir(holder.admin, holder.top, b"closed")
     await mkdir(holder.admin, closed, b"open")
     await holder.site.grant("team", path=b"team", users=(7,), groups=(7,))
@@ -212,7 +216,7 @@ async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> 
 
 
 @pytest.mark.full
-async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder: Holder) -> None:
+async def test_a_token_for_another_identity_is_valid_only_while_its_issuer_is_admin(holder: Holder) -> None:
     site = holder.site
     site.client("boss")
     token = signed(holder.certs, "boss")
@@ -220,7 +224,7 @@ async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder:
     assert "not an administrator" in await holder.refusal(token)
     await site.grant("boss", Role.ADMIN)
     peer = await holder.attach(token)
-    assert "team/job" in {one.identity for one in site.server.leader_state.sessions}
+    assert "team/job" in {session.identity for session in site.server.leader_state.sessions}
     await site.revoke("boss")
     assert (await peer.ending())[1] == "denied"
 
@@ -235,23 +239,23 @@ async def test_a_new_token_resumes_the_session_of_an_expired_one(holder: Holder,
     assert (await holder.attach(signed(holder.certs, exp=int(time.time()) + 3600), **session)).attached.resumed
 
 
-def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path) -> None:
+def test_a_client_keeps_its_last_well_formed_token_and_requires_tls(tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text("a.b.c\n")
     source = TokenSource.of_file(path)
-    for contents, wanted in (("", "a.b.c"), ("d.e.f", "d.e.f"), ("-----BEGIN PRIVATE KEY-----", "d.e.f")):
+    for contents, expected in (("", "a.b.c"), ("d.e.f", "d.e.f"), ("-----BEGIN PRIVATE KEY-----", "d.e.f")):
         path.write_text(contents)
-        assert source.current() == wanted
+        assert source.current() == expected
     with pytest.raises(ClientError, match="only over TLS"):
         ConnectionSecurity(None, True, source)
 
 
 @pytest.mark.full
-def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:
+def test_a_validly_signed_token_with_a_corrupt_certificate_raises_only_denied(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
     bit_string = der.replace(b"\x0c\x04team", b"\x03\x04\0eam")  # the library raises TypeError when it formats this name
-    for damaged in (bit_string, *(der[:at] + bytes([der[at] ^ 15]) + der[at + 1 :] for at in range(len(der)))):
+    for damaged in (bit_string, *(der[:offset] + bytes([der[offset] ^ 15]) + der[offset + 1 :] for offset in range(len(der)))):
         text = signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]})
         with pytest.raises(Denied):
             tokens.verify(text, frozenset([ca]), "", time.time(), volume="vol")
@@ -268,7 +272,7 @@ async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Hold
 
 
 @pytest.mark.full
-async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_is_closed_if_its_expired_token_is_not_renewed(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     server, peer = holder.site.server, await holder.attach(signed(holder.certs))
     await peer.lookup(b"name")
     server.leader_state.sessions.ttl_s = 1000
@@ -285,8 +289,10 @@ async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatc
     await holder.attach(signed(holder.certs))
 
 
-async def test_a_session_outlasts_its_token_by_its_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    """L1. A mount that is cut off still uses its directories."""
+async def test_a_session_outlives_its_token_by_at_least_the_lease_period(
+    holder: Holder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant L1: a disconnected mount may still use its leased directories."""
     server, expires_s = holder.site.server, int(time.time()) + 600
     peer = await holder.attach(signed(holder.certs, exp=expires_s), acknowledges=True)
     session = server.leader_state.sessions.get(peer.attached.session)
@@ -299,7 +305,7 @@ async def test_a_session_outlasts_its_token_by_its_lease(holder: Holder, monkeyp
         assert session.fenced == is_closed
 
 
-async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, tmp_path: Path) -> None:
+async def test_token_refusals_are_counted_by_identity_and_logged_at_a_limited_rate(holder: Holder, tmp_path: Path) -> None:
     make_missing(tmp_path / "foreign", "team", (), ())
     await holder.site.grant("team", path=b"team", sessions=1)
     await holder.attach(signed(holder.certs))
@@ -310,39 +316,37 @@ async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, t
             with pytest.raises(Disconnected, match="limit of 1"):
                 await holder.attach(signed(holder.certs))
     assert holder.site.server.policy.refusals == {"team": 4, "(unauthenticated)": 1}
-    assert [one["event"] for one in lines].count("a client was refused") == 1
+    assert [log_line["event"] for log_line in lines].count("a client was refused") == 1
 
 
 @pytest.mark.full
-async def test_a_revoked_token_ends_alone_and_no_other_signature_revives_it(holder: Holder) -> None:
+async def test_revocation_affects_only_that_token_even_if_it_is_signed_again(holder: Holder) -> None:
     site, times = holder.site, {"nbf": int(time.time()), "exp": int(time.time()) + 30 * 86400}
-    token, twin, other = (signed(holder.certs, jti=one, **times) for one in "aab")
-    ended, kept = await holder.attach(token), await holder.attach(other)
+    token, twin, other = (signed(holder.certs, jti=token_id, **times) for token_id in "aab")
+    revoked_peer, other_peer = await holder.attach(token), await holder.attach(other)
     await site.grant("eve")
     async with line(site.client("eve")) as eve, line(site.client("team")) as team:
         assert "only an administrator and team" in (await eve("Admin.RevokeToken", token=token)).text
         assert [(await team.ok("Admin.RevokeToken", token=token)).was_revoked for _ in range(2)] == [False, True]
-    assert (await ended.ending())[1] == "denied"
-    await until(lambda: site.server.leader_state.sessions.get(ended.attached.session) is None)
+    assert (await revoked_peer.ending())[1] == "denied"
+    await until(lambda: site.server.leader_state.sessions.get(revoked_peer.attached.session) is None)
     for text in (token, twin):
         assert "revoked" in await holder.refusal(text)
     await holder.refusal(token + "==")
-    assert ino_of(await kept.create(b"file"))
+    assert ino_of(await other_peer.create(b"file"))
 
 
-async def test_a_token_ends_when_the_log_has_no_space_for_its_revocation(
-    holder: Holder, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_token_revocation_takes_effect_when_the_log_is_full(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.admin.grant_admin.SUSPENDED_MAX", 1)
-    full, soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
-    token, other = (signed(holder.certs, jti=one) for one in "ab")
-    site, ended = holder.site, await holder.attach(token)
+    log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
+    token, other = (signed(holder.certs, jti=token_id) for token_id in "ab")
+    site, revoked_peer = holder.site, await holder.attach(token)
     async with line(site.client("team")) as team, line(site.admin) as admin:
         with monkeypatch.context() as patched:
             log = site.server.leader_state.writes._replicator  # noqa: SLF001
-            patched.setattr(log, "submit", lambda _payload, _hint, done: soon(done, full))
+            patched.setattr(log, "submit", lambda _payload, _hint, done: call_soon(done, log_full))
             assert "could not be saved" in (await team("Admin.RevokeToken", token=token)).text
-            assert (await ended.ending())[1] == "denied"
+            assert (await revoked_peer.ending())[1] == "denied"
             assert "is not revoked" in (await team("Admin.RevokeToken", token=other)).text
             assert "in effect at this leader" in (await admin("Admin.RevokeToken", token=other)).text
         assert "revoked" in await holder.refusal(token)
@@ -359,4 +363,4 @@ async def test_revoked_tokens_are_limited_and_forgotten_after_expiry(holder: Hol
     async with line(site.client("team")) as team, line(site.admin) as admin:
         assert "stays valid" in (await team("Admin.RevokeToken", token=token)).text
         await admin.ok("Admin.RevokeToken", token=token)
-    assert [revoked_tokens.contains(site.server.store, one) for one in (old, live)] == [False, True]
+    assert [revoked_tokens.contains(site.server.store, token_id) for token_id in (old, live)] == [False, True]

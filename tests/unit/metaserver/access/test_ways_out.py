@@ -1,4 +1,4 @@
-"""A hostile client with a grant for one directory tries to get out (invariants A2, A3, A5)."""
+"""A hostile client with a grant for one directory tries to escape from it (invariants A2, A3, A5)."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
         yield await Scene().build(site)
 
 
-async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> None:
-    """Each request gets the same answer as for inodes that do not exist, and changes nothing."""
+async def assert_out_of_reach(scene: Scene, eve: Intruder, target: Sample) -> None:
+    """Assert that each request about `target` gets the same answer as for missing inodes, and changes nothing."""
     number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
-    before, ways = state(scene.site), requests_about(there, scene.own, number)
-    assert len(ways) >= 60
-    for what, missing in requests_about(MISSING, scene.own, number).items():
-        answer, usual = await eve.ask(ways[what]), await eve.ask(missing)
-        assert answer.errno == errno.ENOENT, (what, answer)
-        assert re.sub(r"\d+", "N", str(answer)) == re.sub(r"\d+", "N", str(usual)), what
-    assert not (await eve.ask(other_requests(there)["note reads"])).affected
+    before, requests = state(scene.site), requests_about(target, scene.own, number)
+    assert len(requests) >= 60
+    for label, missing in requests_about(MISSING, scene.own, number).items():
+        answer, answer_for_missing = await eve.ask(requests[label]), await eve.ask(missing)
+        assert answer.errno == errno.ENOENT, (label, answer)
+        assert re.sub(r"\d+", "N", str(answer)) == re.sub(r"\d+", "N", str(answer_for_missing)), label
+    assert not (await eve.ask(other_requests(target)["note reads"])).affected
     assert state(scene.site) == before
 
 
@@ -51,43 +51,43 @@ async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> Non
 
 
 @pytest.mark.full
-async def test_a_directory_beside_it(scene: Scene) -> None:
+async def test_a_tenant_cannot_reach_a_sibling_directory_by_inode_number(scene: Scene) -> None:
     async with scene.eve() as eve:
         await assert_out_of_reach(scene, eve, scene.other)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("path", [b"home", b""])
-async def test_another_volume(scene: Scene, path: bytes) -> None:
+async def test_a_tenant_cannot_reach_another_volume_by_inode_number(scene: Scene, path: bytes) -> None:
     await scene.site.admin.make_volume("other")
-    there = await sample(await scene.site.admin.peer(volume="other"), b"home")
+    target = await sample(await scene.site.admin.peer(volume="other"), b"home")
     await scene.site.grant("eve", path=path)
     async with scene.eve(subdir=path) as eve:
-        await assert_out_of_reach(scene, eve, there)
+        await assert_out_of_reach(scene, eve, target)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["moved out", "exchanged with a file", "moved to the trash", "made private"])
-async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
-    await scene.site.grant("eve", path=b"home", **AS_USER if how == "made private" else {})
-    there = await sample(scene.admin, b"deep", scene.own.dir)
+@pytest.mark.parametrize("change", ["moved out", "exchanged with a file", "moved to the trash", "made private"])
+async def test_a_tenant_loses_access_to_a_tree_that_is_moved_out_or_made_private(scene: Scene, change: str) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER if change == "made private" else {})
+    target = await sample(scene.admin, b"deep", scene.own.dir)
     async with scene.eve() as eve:
-        assert ino_of(await eve.ask(pb.Lookup(parent=there.top, name=b".", hold=True))) == there.top
-        assert ino_of(await eve.ask(pb.GetAttr(ino=there.file))) == there.file
-        if how == "moved out":
+        assert ino_of(await eve.ask(pb.Lookup(parent=target.top, name=b".", hold=True))) == target.top
+        assert ino_of(await eve.ask(pb.GetAttr(ino=target.file))) == target.file
+        if change == "moved out":
             await scene.move(scene.own.top, b"dir", scene.other.top, b"moved")
-        elif how == "exchanged with a file":
+        elif change == "exchanged with a file":
             swap = pb.Rename(parent=scene.other.top, name=b"file", parent2=scene.own.top, name2=b"dir", flags=2)
             ino_of(await scene.admin.change(rename=swap))
-        elif how == "moved to the trash":
+        elif change == "moved to the trash":
             await scene.site.apply(ops.RemoveTree(scene.own.top, b"dir", False, ops.ROOT))
         else:
             await scene.chmod(scene.own.dir, 0o700)
-        await assert_out_of_reach(scene, eve, there)
+        await assert_out_of_reach(scene, eve, target)
 
 
 @pytest.mark.full
-async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
+async def test_a_tenant_cannot_use_an_inode_number_allocated_to_another_session(scene: Scene) -> None:
     ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first_id
     async with scene.eve() as eve:
         index = scene.site.server.store.index_applied
@@ -99,7 +99,7 @@ async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> No
 # --- by name ---
 
 
-async def test_dots_and_slashes(scene: Scene) -> None:
+async def test_a_tenant_cannot_escape_through_dots_slashes_or_special_names(scene: Scene) -> None:
     top = scene.own.top
     async with scene.eve() as eve:
         assert ino_of(await eve.ask(pb.Lookup(parent=top, name=b".."))) == top
@@ -123,7 +123,7 @@ async def test_dots_and_slashes(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_attaching_elsewhere_tells_nothing(scene: Scene) -> None:
+async def test_a_denied_attach_does_not_reveal_whether_its_path_exists(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     places = [
         ("vol", path) for path in (b"", b"homework", b"none", b"home/..", b"home/../homework", b"home/../none", b".trash")
@@ -138,7 +138,7 @@ async def test_attaching_elsewhere_tells_nothing(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_a_symbolic_link_is_not_followed(scene: Scene) -> None:
+async def test_attach_does_not_follow_symbolic_links(scene: Scene) -> None:
     async with scene.eve() as eve:
         ino_of(await eve.ask(pb.SymLink(parent=scene.own.top, name=b"up", target=b"..")))
     async with scene.eve(subdir=b"home/up/homework") as eve:
@@ -149,7 +149,7 @@ async def test_a_symbolic_link_is_not_followed(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_claiming_that_a_file_is_open(scene: Scene) -> None:
+async def test_claiming_that_an_outside_file_is_open_gives_no_access(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as first:
         first.send(opened=scene.other)
         assert (await first.ask(pb.GetAttr(ino=scene.other.file))).errno == errno.ENOENT
@@ -164,7 +164,7 @@ async def test_an_attach_has_no_stamps_of_files_outside_the_grant(scene: Scene) 
         assert [ino for ino, _ in STAMPED.iter_unpack(eve.attached.stamps)] == [scene.own.file]
 
 
-async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_back(scene: Scene) -> None:
+async def test_an_open_file_moved_out_of_the_grant_is_readable_but_cannot_be_linked(scene: Scene) -> None:
     file = scene.own.file
     async with scene.eve() as eve:
         ino_of(await eve.ask(pb.Open(ino=file)))
@@ -178,30 +178,32 @@ async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_b
 
 
 @pytest.mark.full
-async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no_other_can(scene: Scene) -> None:
+async def test_only_a_cached_file_can_be_opened_until_its_move_is_acknowledged(scene: Scene) -> None:
     """Invariant L6. The rename replaces a file that eve has never seen."""
     rename = pb.Rename(parent=scene.own.top, name=b"file", parent2=scene.other.top, name2=b"file")
     async with scene.eve(acknowledges=True) as eve:
         ino_of(await eve.ask(pb.Lookup(parent=scene.own.top, name=b"file")))
-        moving = asyncio.create_task(scene.admin.change(rename=rename))
+        rename_task = asyncio.create_task(scene.admin.change(rename=rename))
         await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
         assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
         ino_of(await eve.ask(pb.Open(ino=scene.own.file), at_once=True))  # as a mount reports a cached open
         eve.send(released=[scene.own.file], acknowledged=2**32)
-        await moving
+        await rename_task
         assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("terms", "offered"), [({}, True), (AS_USER, False)])
-async def test_the_server_checks_each_open_under_a_list_of_users(scene: Scene, terms: dict[str, Any], offered: bool) -> None:
+async def test_a_grant_limited_to_certain_users_gets_no_cached_opens(
+    scene: Scene, terms: dict[str, Any], offered: bool
+) -> None:
     await scene.site.grant("eve", path=b"home", **terms)
     peer = await scene.site.client("eve").peer(subdir=b"home", acknowledges=True)
     assert peer.attached.cached_opens == offered
 
 
 @pytest.mark.parametrize("trash_days", [0, 1])
-async def test_a_new_leader_accepts_only_removed_files_from_inside(tmp_path: Path, trash_days: int) -> None:
+async def test_a_new_leader_reopens_only_files_that_were_removed_inside_the_grant(tmp_path: Path, trash_days: int) -> None:
     async with secured(tmp_path) as site:
         scene = await Scene().build(site, trash_days)
         ino_of(await scene.admin.read(open=pb.Open(ino=scene.own.file)))
@@ -218,12 +220,12 @@ async def test_a_new_leader_accepts_only_removed_files_from_inside(tmp_path: Pat
             assert [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in files] == [errno.ENOENT] * 5
     async with secured(tmp_path) as scene.site, scene.eve(open_inodes=[*files, scene.other.file], **first.proof) as eve:
         await scene.site.admin.peer(session=scene.admin.attached.session, secret=scene.admin.attached.secret, open_inodes=files)
-        found = [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in (*files, scene.other.file)]
-        assert found == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
+        errnos = [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in (*files, scene.other.file)]
+        assert errnos == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
 
 
 @pytest.mark.full
-async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Scene) -> None:
+async def test_a_hard_link_gives_access_to_the_file_but_not_its_other_directory(scene: Scene) -> None:
     ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.own.top, name=b"shared")))
     async with scene.eve() as eve:
         assert not (await eve.ask(pb.GetAttr(ino=scene.other.file))).errno
@@ -235,14 +237,14 @@ async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Sce
 
 
 @pytest.mark.full
-async def test_taking_over_another_session_with_its_secret(scene: Scene) -> None:
-    theirs = scene.admin.attached
-    async with scene.eve(session=theirs.session, secret=theirs.secret) as eve:
+async def test_a_tenant_cannot_resume_another_identitys_session_with_its_secret(scene: Scene) -> None:
+    admin_session = scene.admin.attached
+    async with scene.eve(session=admin_session.session, secret=admin_session.secret) as eve:
         assert (await eve.ended()).reason == "no-session"
 
 
 @pytest.mark.full
-async def test_asking_for_the_version_of_a_file_by_claiming_a_later_one(scene: Scene) -> None:
+async def test_a_tenant_cannot_probe_the_version_of_an_outside_file(scene: Scene) -> None:
     hidden, own = ([pb.SeenFile(ino=tree.file, version=1 << 63)] for tree in (scene.other, scene.own))
     async with scene.eve() as first, scene.eve(seen_files=hidden, **first.proof) as second:
         assert not (await second.ask(pb.GetAttr(ino=scene.own.file))).errno
@@ -251,7 +253,7 @@ async def test_asking_for_the_version_of_a_file_by_claiming_a_later_one(scene: S
 
 
 @pytest.mark.full
-async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene) -> None:
+async def test_repeating_a_first_attach_keeps_no_open_files_from_a_wider_grant(scene: Scene) -> None:
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
     async with (
         scene.eve(subdir=b"home/../home", new_secret=b"s" * 32) as first,
@@ -263,7 +265,7 @@ async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene)
 
 @pytest.mark.full
 @pytest.mark.parametrize("inside", [True, False])
-async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(scene: Scene, inside: bool) -> None:
+async def test_a_retried_create_reopens_its_file_only_if_removed_inside_the_grant(scene: Scene, inside: bool) -> None:
     create, place = pb.Create(parent=scene.own.top, name=b"new"), (scene.own if inside else scene.other).top
     async with scene.eve() as eve:
         file = ino_of(await eve.ask(create, seq=99))
@@ -275,7 +277,7 @@ async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(
 
 
 @pytest.mark.full
-async def test_posing_as_a_mirror(scene: Scene) -> None:
+async def test_a_tenant_cannot_pose_as_a_mirror(scene: Scene) -> None:
     admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
     for relayed in (True, False):
         async with scene.eve(subdir=b"", relayed=relayed, on_behalf=admin) as eve:
@@ -283,7 +285,7 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_slices_of_others(scene: Scene) -> None:
+async def test_a_tenant_cannot_commit_or_delete_the_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
     file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id
@@ -304,7 +306,7 @@ async def test_slices_of_others(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_a_change_that_claims_to_come_from_a_journal(scene: Scene) -> None:
+async def test_posing_as_a_journaled_change_does_not_bypass_the_grant(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         assert (await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), at_ns=time.time_ns())).errno == errno.ENOENT
     assert ino_of(await scene.admin.lookup(b"file", scene.other.top))
@@ -313,16 +315,16 @@ async def test_a_change_that_claims_to_come_from_a_journal(scene: Scene) -> None
 @pytest.mark.full
 async def test_a_used_seq_returns_only_its_first_result(scene: Scene) -> None:
     async with scene.eve() as eve:
-        made = ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50))
+        new_ino = ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50))
         await scene.move(scene.own.top, b"dir", scene.other.top, b"moved")
         before = state(scene.site)
-        assert ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)) == made
+        assert ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)) == new_ino
         await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), seq=50)
         assert state(scene.site) == before
 
 
 @pytest.mark.full
-async def test_it_cannot_recall_a_lease_outside(scene: Scene) -> None:
+async def test_a_tenant_cannot_recall_a_lease_outside_its_grant(scene: Scene) -> None:
     holder = await scene.site.admin.peer(leases=True, acknowledges=True)
     assert (await holder.read(acquire_lease=pb.AcquireLease(ino=scene.other.top, entries_max=9))).lease.ino
     async with scene.eve() as eve:
@@ -331,11 +333,11 @@ async def test_it_cannot_recall_a_lease_outside(scene: Scene) -> None:
 
 
 @pytest.mark.full
-async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_out(scene: Scene) -> None:
+async def test_a_tenants_leases_are_recalled_before_an_ancestor_leaves_its_grant(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
-        moving = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
-        await scene.admin.send_requests(pb.Request(seq=999, rename=moving))
+        rename = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
+        await scene.admin.send_requests(pb.Request(seq=999, rename=rename))
         assert (await eve.receive()).notifications[0].recall.scope == pb.Recall.EVERYTHING
         assert not (await eve.ask(pb.Create(parent=leased, name=b"unsent"), at_ns=time.time_ns())).errno
 
@@ -350,7 +352,7 @@ async def notifications(eve: Intruder) -> list[pb.Notification]:
 
 
 @pytest.mark.full
-async def test_changes_outside_are_not_announced(scene: Scene) -> None:
+async def test_a_tenant_is_not_notified_of_changes_outside_its_grant(scene: Scene) -> None:
     async with scene.eve() as eve:
         await eve.ask(pb.ReadDir(ino=scene.own.top))
         await eve.ask(pb.ReadDir(ino=scene.own.dir))
@@ -380,10 +382,10 @@ async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scen
 
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [AS_USER, {"users": (1000, 1001), "groups": (100, 101)}])
-async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms: dict[str, Any]) -> None:
-    there = await sample(scene.admin, b"theirs", scene.own.top)
-    await scene.chmod(there.file, 0o660)
-    await scene.chmod(there.top, 0o771)
+async def test_claiming_root_or_skip_checks_does_not_bypass_the_grants_users(scene: Scene, terms: dict[str, Any]) -> None:
+    target = await sample(scene.admin, b"theirs", scene.own.top)
+    await scene.chmod(target.file, 0o660)
+    await scene.chmod(target.top, 0o771)
     await scene.site.grant("eve", path=b"home", snapshots=True, **terms)
     public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
     public += ("list snapshots", "measure a snapshot", "get a schedule")  # like `.snapshots`, they need only search access
@@ -392,11 +394,11 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
         number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         before = state(scene.site)
         for uid in (0, 1000):
-            for what, message in requests_about(there, scene.own, number).items():
+            for label, message in requests_about(target, scene.own, number).items():
                 if hasattr(message, "cred"):
                     message.cred.uid, message.cred.groups[:] = uid, [0]
                     message.cred.skip_checks = True
-                assert (await eve.ask(message)).errno or what.startswith(public), (uid, what)
+                assert (await eve.ask(message)).errno or label.startswith(public), (uid, label)
         assert state(scene.site) == before
 
 
@@ -405,15 +407,15 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
     await scene.site.grant("eve", path=b"home", **AS_USER)
     store, file = scene.site.server.store, scene.own.file
     async with scene.eve() as eve:
-        made = reads.getattr(store, ino_of(await eve.ask(pb.Create(parent=scene.own.top, name=b"new", mode=0o444))))
-        assert (made.uid, made.gid) == (1000, 100)
-        assert not (await eve.ask(pb.SetAttr(ino=made.ino, valid=SetAttrValid.SIZE, size=9))).errno, "ftruncate"
-        await scene.chmod(made.ino, 0o644)
+        inode = reads.getattr(store, ino_of(await eve.ask(pb.Create(parent=scene.own.top, name=b"new", mode=0o444))))
+        assert (inode.uid, inode.gid) == (1000, 100)
+        assert not (await eve.ask(pb.SetAttr(ino=inode.ino, valid=SetAttrValid.SIZE, size=9))).errno, "ftruncate"
+        await scene.chmod(inode.ino, 0o644)
         for message in (
-            pb.SetAttr(ino=made.ino, valid=SetAttrValid.UID | SetAttrValid.SIZE),
+            pb.SetAttr(ino=inode.ino, valid=SetAttrValid.UID | SetAttrValid.SIZE),
             pb.MkNod(parent=scene.own.top, name=b"disk", mode=0o060666, rdev=2048),
-            pb.SetXattr(ino=made.ino, name=b"trusted.a"),
-            pb.SetXattr(ino=made.ino, name=b"security.capability"),
+            pb.SetXattr(ino=inode.ino, name=b"trusted.a"),
+            pb.SetXattr(ino=inode.ino, name=b"security.capability"),
         ):
             assert (await eve.ask(message)).errno == errno.EPERM, message
         number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
@@ -424,37 +426,37 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
 
 
 @pytest.mark.full
-async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
+async def test_a_tenant_cannot_overwrite_a_file_with_the_append_flag(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     async with scene.eve() as eve:
         own = scene.own
         ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
         ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
         source = await sample(scene.admin, b"source", own.top)
-        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id)
-        for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
-            assert (await eve.ask(ways[what])).errno == errno.EPERM, what
-        assert not (await eve.ask(ways["append"])).errno
+        requests = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id)
+        for label in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
+            assert (await eve.ask(requests[label])).errno == errno.EPERM, label
+        assert not (await eve.ask(requests["append"])).errno
 
 
 @pytest.mark.full
-async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
+async def test_a_batch_of_creates_runs_as_the_grants_user(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
     async with scene.eve() as eve:
         ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first_id for kind in (1, 2)]
         file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
-        refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
-        for fields, code in refused:
+        cases = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
+        for fields, code in cases:
             assert (await eve.ask(run_of_files([file | fields]))).errno == code
         assert (await eve.ask(run_of_files([file, file | {"parent": scene.other.top}]))).errno == errno.ENOENT
         assert (await eve.ask(run_of_files([file]), at_ns=1)).errno == errno.EINVAL  # she never had a lease
         assert not (await eve.ask(run_of_files([file | {"data": pb.NewSlice(slice=number, size=1, len=1)}]))).errno
-    made = reads.getattr(scene.site.server.store, ino)
-    assert (made.uid, made.gid, made.mode) == (1000, 100, 0o100755)
+    inode = reads.getattr(scene.site.server.store, ino)
+    assert (inode.uid, inode.gid, inode.mode) == (1000, 100, 0o100755)
 
 
-async def test_what_its_user_may_not_read(scene: Scene) -> None:
+async def test_no_reply_leaks_data_that_the_grants_user_may_not_read(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     top, file = scene.own.top, scene.own.file
     await scene.chmod(file, 0o622)
@@ -462,11 +464,11 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
     private = await mkdir(scene.admin, b"private", top, 0o700)
     await mkdir(scene.admin, b"below", private)
     async with scene.eve() as eve:
-        opened = await eve.ask(pb.Open(ino=file, flags=os.O_WRONLY, want_slices=True))
-        assert (opened.errno, len(opened.inline_data)) == (0, 0)
+        open_reply = await eve.ask(pb.Open(ino=file, flags=os.O_WRONLY, want_slices=True))
+        assert (open_reply.errno, len(open_reply.inline_data)) == (0, 0)
         listing = pb.ReadDir(ino=top, attrs=True, first_chunks=True)
         assert SECRET in (await scene.admin.read(readdir=listing)).entries[0].first_chunk
-        assert {one.first_chunk for one in (await eve.ask(listing)).entries} == {b""}
+        assert {entry.first_chunk for entry in (await eve.ask(listing)).entries} == {b""}
         lookup = pb.Lookup(parent=top, name=(await eve.ask(listing)).entries[0].name, first_chunk=True)
         assert SECRET in (await scene.admin.read(lookup=lookup)).first_chunk
         assert not (await eve.ask(lookup)).first_chunk
@@ -488,28 +490,30 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["revoked", "expired", "for another network"])
-async def test_a_session_ends_with_its_grant(scene: Scene, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("cause", ["revoked", "expired", "for another network"])
+async def test_a_session_is_closed_when_its_grant_no_longer_applies(
+    scene: Scene, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site, soon_s = scene.site, int(time.time()) + 3600
     await site.grant("eve", path=b"home", expires_s=soon_s, networks=("127.0.0.0/8",))
-    async with scene.eve() as away:
-        assert not (await away.ask(pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
+    async with scene.eve() as disconnected:
+        assert not (await disconnected.ask(pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
     async with scene.eve() as eve:
-        if how == "revoked":
+        if cause == "revoked":
             await site.revoke("eve")
-        elif how == "expired":
+        elif cause == "expired":
             monkeypatch.setattr(site.server.leader_state.tables.permits.policy, "clock", lambda: soon_s)
         else:
             await site.grant("eve", path=b"home", networks=("10.0.0.0/8",))
         assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
-    async with scene.eve(**away.proof) as eve:
+    async with scene.eve(**disconnected.proof) as eve:
         assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
     assert not (await scene.admin.change(set_lock=pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
-    assert [one.identity for one in reads.sessions(site.server.store)] == ["admin"]
+    assert [session.identity for session in reads.sessions(site.server.store)] == ["admin"]
 
 
 @pytest.mark.full
-async def test_a_session_follows_a_narrower_grant(scene: Scene) -> None:
+async def test_narrowing_a_grant_applies_to_existing_sessions(scene: Scene) -> None:
     async with scene.eve() as first:
         await scene.site.grant("eve", path=b"home", mode=Mode.READ_ONLY)
         assert (await first.ended()).reason == "grant-changed"
@@ -531,7 +535,7 @@ async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> No
         await assert_out_of_reach(scene, eve, scene.other)
 
 
-async def test_a_session_keeps_its_own_open_files_under_a_grant_for_another_directory(scene: Scene) -> None:
+async def test_a_session_keeps_its_open_files_when_a_more_specific_grant_applies(scene: Scene) -> None:
     async with scene.eve(subdir=b"home/dir") as first:
         file = ino_of(await first.ask(pb.Create(parent=scene.own.dir, name=b"f"), seq=50))
         ino_of(await scene.admin.unlink(b"f", scene.own.dir))
@@ -542,7 +546,7 @@ async def test_a_session_keeps_its_own_open_files_under_a_grant_for_another_dire
 
 
 @pytest.mark.full
-async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any(scene: Scene) -> None:
+async def test_existing_leases_last_until_returned_when_the_grant_stops_allowing_them(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as first:
         leased = (await first.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)).lease.ino
         await scene.site.grant("eve", path=b"home", users=(0,), groups=(0,))

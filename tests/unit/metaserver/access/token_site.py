@@ -1,4 +1,4 @@
-"""Tokens that an issuer signs, and a server at which mounts show them."""
+"""Helpers that sign tokens, and a server fixture to which mounts present them."""
 
 from __future__ import annotations
 
@@ -32,6 +32,10 @@ async def survey(site: Site) -> None:
 
 
 def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
+    """Build a token with `issuer`'s certificate, signed with the key of `key` (by default the issuer's).
+
+    `header` and `claims` override the defaults.
+    """
     der = ssl.PEM_cert_to_DER_cert((certs / f"{issuer}.crt").read_text())
     head = {"alg": "ES256", "typ": "keelfs+jwt", "x5c": [base64.b64encode(der).decode()]} | (header or {})
     body = {"aud": "keelfs", "nbf": int(time.time()), "exp": int(time.time()) + 600, "label": "job", "limit": LIMIT} | claims
@@ -46,18 +50,18 @@ def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = No
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests call it
-    async with secured(tmp_path, sessions_max=32) as made:
-        await made.admin.make_volume()
-        admin = await made.admin.peer()
+    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests run the survey themselves
+    async with secured(tmp_path, sessions_max=32) as new_site:
+        await new_site.admin.make_volume()
+        admin = await new_site.admin.peer()
         for name in (b"a", b"b"):
             await mkdir(admin, name)
-        await made.grant("team")
-        yield made
+        await new_site.grant("team")
+        yield new_site
 
 
 async def claim(site: Site, path: str, label: str = "node", **attach: object) -> Peer:
-    """As the Kubernetes driver mounts one."""
+    """Attach to `path` with a token for it, as the Kubernetes driver does when it mounts a claim."""
     client = site.client("team")
     return await client.peer(
         subdir=path.encode(), token=signed(site.certs, label=label, limit=LIMIT | {"path": path}), **attach

@@ -34,7 +34,7 @@ from tests.unit.metaserver.working import mkdir, report, write
 
 @pytest.fixture(autouse=True)
 def lasting_window(monkeypatch):
-    """However slow the machine is, nothing leaves the window, and every report is read."""
+    """Lengthen the window and lift the report rate limit, so that results do not depend on the machine's speed."""
     monkeypatch.setattr(leader_activity, "_SLOTS", 100)
     monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
     monkeypatch.setattr(leader_activity, "REPORTS_PER_S", math.inf)
@@ -42,14 +42,14 @@ def lasting_window(monkeypatch):
 
 
 def counts(rates, reply):
-    return {one.operation: round(one.per_s * reply.window_ms / 1000) for one in rates}
+    return {rate.operation: round(rate.per_s * reply.window_ms / 1000) for rate in rates}
 
 
-def about(reply, *causes):
-    return [one for one in reply.hints if one.cause in causes]
+def hints_with_cause(reply, *causes):
+    return [hint for hint in reply.hints if hint.cause in causes]
 
 
-async def test_rates_and_latencies_by_volume(tmp_path):
+async def test_the_overview_reports_rates_and_latencies_per_volume(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.make_volume("other")
         peer, stranger = await harness.peer(), await harness.peer(volume="other")
@@ -58,19 +58,19 @@ async def test_rates_and_latencies_by_volume(tmp_path):
         operations = {"read": latency(90, 0.002), "create": latency(10, 0.2), "lock": latency(5, 30)}
         await report(peer, operations=operations, store={"get": latency(4, 0.02)}, read_bytes=500, store_errors={"get": 2})
         await report(stranger, operations={"read": latency(50, 9)})
-        seen = await call.ok("Activity.Overview", volume="vol")
-        assert list(counts(seen.at_mounts, seen).items()) == [("", 100), ("read", 90), ("create", 10), ("lock", 5)]
-        assert counts(seen.at_leader, seen) == {"": 4, "create": 3, "confirm": 1}
-        assert counts(seen.at_store, seen) == {"": 4, "get": 4}
-        assert seen.at_mounts[0].mean_s == pytest.approx(0.0218)
-        assert 0.001 < seen.at_mounts[0].p50_s < 0.0025 < 0.1 < seen.at_mounts[0].p99_s < 0.25
-        assert (seen.sessions, seen.read_bytes_per_s / seen.store_errors_per_s) == (1, pytest.approx(250))
+        overview = await call.ok("Activity.Overview", volume="vol")
+        assert list(counts(overview.at_mounts, overview).items()) == [("", 100), ("read", 90), ("create", 10), ("lock", 5)]
+        assert counts(overview.at_leader, overview) == {"": 4, "create": 3, "confirm": 1}
+        assert counts(overview.at_store, overview) == {"": 4, "get": 4}
+        assert overview.at_mounts[0].mean_s == pytest.approx(0.0218)
+        assert 0.001 < overview.at_mounts[0].p50_s < 0.0025 < 0.1 < overview.at_mounts[0].p99_s < 0.25
+        assert (overview.sessions, overview.read_bytes_per_s / overview.store_errors_per_s) == (1, pytest.approx(250))
         everything = await call.ok("Activity.Overview")
         assert (everything.sessions, counts(everything.at_mounts, everything)["read"]) == (2, 140)
         assert (await call("Activity.Overview", volume="none")).reason == "no-volume"
 
 
-async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, monkeypatch):
+async def test_monitoring_recalls_no_lease_and_lease_waits_count_as_latency(tmp_path, monkeypatch):
     monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
     monkeypatch.setattr(table, "LEASE_S", 600)
     monkeypatch.setattr(session_streams, "LEASE_S", 600)
@@ -83,12 +83,12 @@ async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, m
         assert (await call.ok("Activity.Mounts", session=holder.attached.session)).mounts[0].directories_leased == 1
         assert (await scrape(harness.server))("keelfs_leased_directories") == 1
         assert not holder.notes
-        looking = asyncio.create_task(other.lookup(b"d"))
+        lookup_task = asyncio.create_task(other.lookup(b"d"))
         await holder.until(lambda: holder.notes)
         await let_pass_async(0.06, "the recall is slow")
         await holder.send(meta_pb2.ClientFrame(returned=[leased]))
-        await looking
-        assert next(one for one in (await call.ok("Activity.Overview")).at_leader if one.operation == "lookup").mean_s > 0.05
+        await lookup_task
+        assert next(rate for rate in (await call.ok("Activity.Overview")).at_leader if rate.operation == "lookup").mean_s > 0.05
         assert harness.server.leader_state.sessions.get(holder.attached.session).slow_recall[1] > 0.05
         assert (await scrape(harness.server))("keelfs_lease_recalls_total") == 1
 
@@ -101,10 +101,10 @@ async def test_mounts_are_sorted_searched_and_paged(tmp_path):
         await report(hanging, host="a", longest_wait_ms=20_000, errors=1)
 
         async def names(**fields):
-            return [one.client for one in (await call.ok("Activity.Mounts", **fields)).mounts]
+            return [mount.client for mount in (await call.ok("Activity.Mounts", **fields)).mounts]
 
         assert await names() == ["hanging", "slow", "fast", "mute"]
-        firsts = {
+        first_by_sort = {
             "operations": "fast",
             "read": "slow",
             "written": "fast",
@@ -112,24 +112,28 @@ async def test_mounts_are_sorted_searched_and_paged(tmp_path):
             "hits": "slow",
             "host": "hanging",
         }
-        assert {sort: (await names(sort=sort))[0] for sort in firsts} == firsts
-        for sort in firsts:  # the pages of several Raft groups are merged by these
-            ranks = [(one.number, one.text) for one in (await call.ok("Activity.Mounts", sort=sort)).ranks]
+        assert {sort: (await names(sort=sort))[0] for sort in first_by_sort} == first_by_sort
+        for sort in first_by_sort:  # pages from several Raft groups are merged by these ranks
+            ranks = [(rank.number, rank.text) for rank in (await call.ok("Activity.Mounts", sort=sort)).ranks]
             assert (len(ranks), sorted(ranks)) == (4, ranks)
             assert ranks[0] < ranks[-1]
         assert await names(offset=1, limit=2) == ["slow", "fast"]
         assert await names(search="c:") == ["slow"]
         assert (await call("Activity.Mounts", sort="size")).reason == "bad-sort"
-        everyone = await call.ok("Activity.Mounts", offset=3)
-        assert (everyone.total, everyone.mounts[0].reports, everyone.mounts[0].HasField("cache_hit_ratio")) == (4, False, False)
-        (one,) = (await call.ok("Activity.Mounts", session=slow.attached.session)).mounts
-        assert (one.host, one.all.mean_s, one.operations[0].operation, one.cache_hit_ratio) == ("C", 0.5, "read", 0)
-        (one,) = (await call.ok("Activity.Mounts", limit=1)).mounts
-        assert [hint.cause for hint in one.hints] == ["io-errors", "request-stuck"]
+        last_page = await call.ok("Activity.Mounts", offset=3)
+        assert (last_page.total, last_page.mounts[0].reports, last_page.mounts[0].HasField("cache_hit_ratio")) == (
+            4,
+            False,
+            False,
+        )
+        (mount,) = (await call.ok("Activity.Mounts", session=slow.attached.session)).mounts
+        assert (mount.host, mount.all.mean_s, mount.operations[0].operation, mount.cache_hit_ratio) == ("C", 0.5, "read", 0)
+        (mount,) = (await call.ok("Activity.Mounts", limit=1)).mounts
+        assert [hint.cause for hint in mount.hints] == ["io-errors", "request-stuck"]
 
 
 @pytest.mark.full
-async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeypatch):
+async def test_the_overview_hides_directory_names_from_an_operator(tmp_path, monkeypatch):
     monkeypatch.setattr(hints, "CONTENDED_PER_S", 0)
     async with secured(tmp_path) as site:
         await site.admin.make_volume(capacity_inodes=18)
@@ -145,25 +149,28 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
             await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": shared}, inodes=5)
             await site.server.leader_state.limit_survey.look()
-            seen, hidden = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
+            overview, redacted = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
             await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
             assert (await admin.ok("Activity.Overview")).growing[0].path == b"/x/secret-run"
-    assert (seen.hot[0].path, seen.hot[0].mounts, seen.hot[0].volume) == (b"/secret-locks", 4, "vol")
-    assert (seen.growing[0].path, seen.growing[0].bytes) == (b"/data/secret-run", 4 << 20)
-    assert seen.growing[0].bytes_per_s * seen.window_ms / 1000 == pytest.approx(4 << 20, rel=0.01)
+    assert (overview.hot[0].path, overview.hot[0].mounts, overview.hot[0].volume) == (b"/secret-locks", 4, "vol")
+    assert (overview.growing[0].path, overview.growing[0].bytes) == (b"/data/secret-run", 4 << 20)
+    assert overview.growing[0].bytes_per_s * overview.window_ms / 1000 == pytest.approx(4 << 20, rel=0.01)
     causes = ("volume-nearly-full", "quota-nearly-full", "contended-directory")
-    assert [one.text for one in about(seen, *causes)[:3]] == [
+    assert [hint.text for hint in hints_with_cause(overview, *causes)[:3]] == [
         "The volume vol is 94% full.",
         "The directory /secret-locks in volume vol uses 100% of its quota.",
         "The directory /secret-locks in volume vol is changed by 4 mounts.",
     ]
-    assert about(hidden, *causes)[2].text == f"The directory with inode {shared} in volume vol is changed by 4 mounts."
-    assert (hidden.hot[0].ino, hidden.growing[0].ino) == (shared, run)
-    assert b"secret" not in hidden.SerializeToString()
+    assert (
+        hints_with_cause(redacted, *causes)[2].text
+        == f"The directory with inode {shared} in volume vol is changed by 4 mounts."
+    )
+    assert (redacted.hot[0].ino, redacted.growing[0].ino) == (shared, run)
+    assert b"secret" not in redacted.SerializeToString()
 
 
-async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_a_quota(tmp_path, monkeypatch):
-    monkeypatch.setattr(limit_survey, "TOLD_MAX", 2)
+async def test_operators_see_a_full_persistent_volume_with_advice_to_resize_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(limit_survey, "REPORTED_MAX", 2)
     async with secured(tmp_path) as site:
         await site.admin.make_volume(capacity_inodes=26)
         await site.grant("operator", Role.OPERATOR)
@@ -180,16 +187,19 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
             for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
                 await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": ino}, **limit)
             await site.server.leader_state.limit_survey.look()
-            seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
+            overview, redacted = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
             await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": claim}, inodes=100)
-            raised = await admin.ok("Activity.NearlyFull")
-    (hint,) = about(seen, "quota-nearly-full")
+            after_raise = await admin.ok("Activity.NearlyFull")
+    (hint,) = hints_with_cause(overview, "quota-nearly-full")
     assert (hint.text, hint.persistent_volume) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1")
     assert "storage request" in hint.advice
-    assert {one.ino: one.persistent_volume for one in seen.hot}.items() >= {inner: "pvc-1", plain: ""}.items()
-    told = [(one.path, one.persistent_volume, one.bytes_max or one.inodes_max) for one in hidden.limits]
-    assert told == [(b"/", "", 26), (b"", "pvc-1", 10), (b"", "", 1_100_000)]
-    assert [one.path for one in raised.limits] == [b"/", b"/secret-plain"]
+    assert {directory.ino: directory.persistent_volume for directory in overview.hot}.items() >= {
+        inner: "pvc-1",
+        plain: "",
+    }.items()
+    reported_limits = [(quota.path, quota.persistent_volume, quota.bytes_max or quota.inodes_max) for quota in redacted.limits]
+    assert reported_limits == [(b"/", "", 26), (b"", "pvc-1", 10), (b"", "", 1_100_000)]
+    assert [quota.path for quota in after_raise.limits] == [b"/", b"/secret-plain"]
 
 
 @pytest.mark.parametrize(("name", "is_valid"), [("team/data", True), ("team/data; rm -r", False)])
@@ -203,30 +213,34 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
         await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
         await call.ok("Admin.SetQuota", account={"volume": "k8s", "number": claim}, inodes=1)
         await harness.server.leader_state.limit_survey.look()
-        seen, found = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
-    (hint,) = about(seen, "quota-nearly-full")
+        overview, search_reply = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
+    (hint,) = hints_with_cause(overview, "quota-nearly-full")
     assert hint.text == f"The {'claim team/data' if is_valid else 'PersistentVolume pvc-1'} is 100% full."
     assert ("`kubectl -n team edit pvc data`" in hint.advice) == is_valid
-    assert [one.claim for one in found.mounts] == [one.claim for one in seen.hot if one.claim] == [name] * is_valid
+    assert (
+        [mount.claim for mount in search_reply.mounts]
+        == [directory.claim for directory in overview.hot if directory.claim]
+        == [name] * is_valid
+    )
 
 
-async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
+async def test_a_removed_directory_is_no_longer_reported_as_nearly_full(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.make_volume("kept", trash_days=1)
         peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.limit_survey
         await peer.create(b"file", full := await mkdir(peer, b"full"))
         await call.ok("Admin.SetQuota", account={"volume": "kept", "number": full}, inodes=1)
         await survey.look()
-        assert about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        assert hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")
         await call.ok("Admin.RemoveTree", volume="kept", path=b"/full")
         await survey.look()
-        assert not about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        assert not hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")
         assert not (await call.ok("Activity.NearlyFull")).limits
 
 
 @pytest.mark.full
 async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp_path, monkeypatch):
-    monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # its seconds pass at once
+    monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # each period ends immediately
     async with serving(tmp_path) as harness, line(harness) as call:
 
         async def is_full():
@@ -243,7 +257,7 @@ async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp
     assert [10 * now.operations_per_s, 100 * now.errors_per_s] == pytest.approx([now.read_bytes_per_s] * 2)
 
 
-async def test_directories_leave_the_window(tmp_path, monkeypatch):
+async def test_idle_directories_age_out_of_the_activity_window(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "_SLOTS", 4)
     monkeypatch.setattr("keelfs.metaserver.activity.directories.FOLLOWED_PER_VOLUME_MAX", 2)
     async with serving(tmp_path) as harness:
@@ -251,24 +265,24 @@ async def test_directories_leave_the_window(tmp_path, monkeypatch):
         for name in (b"first", b"second"):  # the second has room only if the first is forgotten
             directory = await mkdir(peer, name)
             await write(peer, await mkdir(peer, b"below", directory), 4096)
-            assert [one.ino for one in await sampled.growing(0)] == [directory]
+            assert [growth.ino for growth in await sampled.growing(0)] == [directory]
             for _ in range(4):
                 await sampled.turn()
             assert (await sampled.hot(0), await sampled.growing(0)) == ([], [])
 
 
-async def test_a_client_cannot_make_another_volume_hot(tmp_path):
+async def test_a_client_cannot_mark_a_directory_of_another_volume_as_hot(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         other = await harness.make_volume("other")
         assert (await (await harness.peer()).create(b"f", other.root)).errno
         assert not (await call.ok("Activity.Overview")).hot
 
 
-async def test_many_mounts_with_one_trouble_share_a_hint(tmp_path):
+async def test_mounts_with_the_same_problem_share_one_hint(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         for number in range(1, 6):
             await report(await harness.peer(), host=f"h{number}", mountpoint="/mnt", longest_store_wait_ms=3000 * number)
-        (hint,) = about(await call.ok("Activity.Overview"), "store-slow")
+        (hint,) = hints_with_cause(await call.ok("Activity.Overview"), "store-slow")
         assert (
             hint.text
             == "The mount h5:/mnt waits for its object store: requests take 15.0 s. The same is true of 4 other mounts."
@@ -276,7 +290,7 @@ async def test_many_mounts_with_one_trouble_share_a_hint(tmp_path):
 
 
 HEALTHY = TallySummary(20, 9000, 9, 900, 0.9, 400, 8, cpu_s=5)
-TROUBLES = {
+SYMPTOMS = {
     "store-errors": {"recent": HEALTHY._replace(store_errors=1)},
     "io-errors": {"recent": HEALTHY._replace(errors=1)},
     "store-slow": {"recent": HEALTHY._replace(store_s=200)},
@@ -301,18 +315,20 @@ TROUBLES = {
 
 
 @pytest.mark.parametrize("cause", [*(rule.cause for rule in (*hints.MOUNT_RULES, *hints.LEADER_RULES)), ""])
-def test_each_rule_applies_to_its_trouble_alone(cause):
+def test_each_hint_rule_fires_only_for_its_own_symptom(cause):
     session = LiveSession(SessionRecord(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
     session.slow_recall = (10.0, 3.0)
-    seen = hints.Seen(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
+    mount = hints.MountView(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
     leader = hints.Leader(ProcessLoad(20, 5, 100, 0.1), 10, 100, statistics=True)
-    seen, leader = (one._replace(**{k: v for k, v in TROUBLES[cause].items() if k in one._fields}) for one in (seen, leader))
-    found = [*hints.about_mounts(hints.findings(seen), str), *hints.about_leader(leader)]
-    assert [one.cause for one in found] == [cause] * bool(cause)
+    mount, leader = (
+        subject._replace(**{k: v for k, v in SYMPTOMS[cause].items() if k in subject._fields}) for subject in (mount, leader)
+    )
+    all_hints = [*hints.about_mounts(hints.findings(mount), str), *hints.about_leader(leader)]
+    assert [hint.cause for hint in all_hints] == [cause] * bool(cause)
     assert not cause or cause in hints.CAUSES
 
 
-async def test_reports_are_read_at_a_limited_rate_but_the_last_one_always(tmp_path, monkeypatch):
+async def test_mount_reports_are_rate_limited_except_the_final_one(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 600)
     monkeypatch.setattr(leader_activity, "WINDOW_S", 600)
     async with serving(tmp_path) as harness:
@@ -329,11 +345,11 @@ async def test_a_mirror_keeps_the_reports_of_its_mounts(tmp_path):
         peer = await copy.peer()
         await report(peer, host="far", read_bytes=7)
         await mkdir(peer, b"d")
-        assert [(one.host, one.reports) for one in (await at_copy.ok("Activity.Mounts")).mounts] == [("far", True)]
-        assert [(one.host, one.reports) for one in (await at_source.ok("Activity.Mounts")).mounts] == [("", False)]
-        assert [(await scrape(one.server))("keelfs_mounts_read_bytes_total") for one in (source, copy)] == [0, 7]
-        seen = await at_copy.ok("Activity.Overview")
-        assert (counts(seen.at_leader, seen)["mkdir"], seen.hot[0].path) == (1, b"/")
+        assert [(mount.host, mount.reports) for mount in (await at_copy.ok("Activity.Mounts")).mounts] == [("far", True)]
+        assert [(mount.host, mount.reports) for mount in (await at_source.ok("Activity.Mounts")).mounts] == [("", False)]
+        assert [(await scrape(site.server))("keelfs_mounts_read_bytes_total") for site in (source, copy)] == [0, 7]
+        overview = await at_copy.ok("Activity.Overview")
+        assert (counts(overview.at_leader, overview)["mkdir"], overview.hot[0].path) == (1, b"/")
 
 
 async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(tmp_path, monkeypatch):
@@ -348,49 +364,49 @@ async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(t
         assert len((await call.ok("Admin.Status", brief=True)).sessions) == 2
 
 
-async def test_without_statistics_nothing_is_counted(tmp_path):
+async def test_nothing_is_counted_when_statistics_are_off(tmp_path):
     async with serving(tmp_path, statistics=False) as harness, line(harness) as call:
         peer = await harness.peer()
         await mkdir(peer, b"d")
         await report(peer, read_bytes=7)
-        seen = await call.ok("Activity.Overview")
-        assert (seen.at_leader, seen.hot, seen.read_bytes_per_s) == ([], [], 0)
-        assert about(seen, "statistics-off")
+        overview = await call.ok("Activity.Overview")
+        assert (overview.at_leader, overview.hot, overview.read_bytes_per_s) == ([], [], 0)
+        assert hints_with_cause(overview, "statistics-off")
         assert (await scrape(harness.server))("keelfs_mounts_read_bytes_total") is None
     assert not (tmp_path / history.FILE_NAME).exists()
 
 
-async def test_the_history_survives_a_restart_damage_and_a_full_disk(tmp_path, monkeypatch):
+async def test_the_usage_history_survives_a_restart_corruption_and_a_full_disk(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.make_volume("other", capacity_inodes=11)
         for volume in ("vol", "other"):
-            (first,) = {one.inodes for one in (await call.ok("Activity.History", volume=volume)).samples}
+            (first,) = {sample.inodes for sample in (await call.ok("Activity.History", volume=volume)).samples}
         apart_ns = harness.server.resources.time.steady_ns() + 10**9  # samples are a second apart at least
-    saved = tmp_path / history.FILE_NAME
-    damaged = bytearray(saved.read_bytes())
+    history_file = tmp_path / history.FILE_NAME
+    damaged = bytearray(history_file.read_bytes())
     damaged[30] ^= 1
-    saved.write_bytes(damaged)
+    history_file.write_bytes(damaged)
     monkeypatch.setattr(history.UsageHistory, "run", lambda _: asyncio.sleep(0))
     async with serving(tmp_path, volume=False) as harness, line(harness) as call:
         await until(lambda: harness.server.resources.time.steady_ns() > apart_ns)
         await (await harness.peer(volume="other")).create(b"f")
         assert len((await call.ok("Activity.History", volume="vol")).samples) == 1
-        kept = await call.ok("Activity.History", volume="other", span_s=3600)
-        assert (kept.samples[0].inodes, kept.samples[-1].inodes) == (first, first + 1)
-        assert kept.full_in_s == 9 * (kept.samples[-1].time_s - kept.samples[0].time_s)
+        reply = await call.ok("Activity.History", volume="other", span_s=3600)
+        assert (reply.samples[0].inodes, reply.samples[-1].inodes) == (first, first + 1)
+        assert reply.full_in_s == 9 * (reply.samples[-1].time_s - reply.samples[0].time_s)
 
-        def full(*_):
+        def raise_enospc(*_):
             raise OSError(errno.ENOSPC, "full")
 
-        monkeypatch.setattr(atomic_file, "replace", full)
-    assert saved.read_bytes() == damaged
+        monkeypatch.setattr(atomic_file, "replace", raise_enospc)
+    assert history_file.read_bytes() == damaged
 
 
-async def test_a_job_is_added_up_over_its_mounts_and_lies_are_left_out(tmp_path):
+async def test_a_jobs_rates_are_summed_over_its_mounts_and_invalid_values_ignored(tmp_path):
     job = {"uid": 7, "job": "job 12", "operations_per_s": 1, "written_bytes_per_s": 50}
-    lies = [{"operations_per_s": math.nan}, job | {"read_bytes_per_s": -1}, {"job": "x" * 999}]
+    invalid_users = [{"operations_per_s": math.nan}, job | {"read_bytes_per_s": -1}, {"job": "x" * 999}]
     async with serving(tmp_path) as harness, line(harness) as call:
         await report(await harness.peer(), users=[{"uid": 8, "operations_per_s": 30}, job])
-        await report(await harness.peer(), users=[job, *lies])
+        await report(await harness.peer(), users=[job, *invalid_users])
         users = (await call.ok("Activity.Overview")).users
-    assert [(one.uid, one.job, one.written_bytes_per_s) for one in users] == [(7, "job 12", 100), (8, "", 0)]
+    assert [(user.uid, user.job, user.written_bytes_per_s) for user in users] == [(7, "job 12", 100), (8, "", 0)]

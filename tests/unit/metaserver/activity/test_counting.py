@@ -19,22 +19,24 @@ from keelfs.protos.latency import BUCKETS
 from keelfs.protos.report_pb2 import Latency, MountReport
 
 
-def test_few_events_are_all_samples() -> None:
+def test_the_sampler_picks_every_event_when_there_are_few() -> None:
     sampler = Sampler(random.Random(1))
     sampler.pick(10_000)
     sampler.restart()
     sampler.restart()  # a quiet period
-    assert [*sampler.pick(3), *sampler.pick(0), *sampler.pick(RUN - 3)] == [(at, 1) for at in (*range(3), *range(RUN - 3))]
+    assert [*sampler.pick(3), *sampler.pick(0), *sampler.pick(RUN - 3)] == [
+        (index, 1) for index in (*range(3), *range(RUN - 3))
+    ]
 
 
 @pytest.mark.parametrize("batch", [2, 500])
-def test_samples_estimate_operations_that_alternate(batch: int) -> None:
+def test_sampling_is_unbiased_for_alternating_operations(batch: int) -> None:
     sampler, counted, samples = Sampler(random.Random(1)), Counter[int](), 0
     for _ in range(20):
         sampler.restart()
         for _ in range(10_000 // batch):
-            for at, weight in sampler.pick(batch):
-                counted[at % 2] += weight
+            for index, weight in sampler.pick(batch):
+                counted[index % 2] += weight
                 samples += 1
     assert samples < 20 * 50
     assert dict(counted) == pytest.approx({0: 100_000, 1: 100_000}, rel=0.15)
@@ -45,7 +47,7 @@ def encoded(**fields: object) -> bytes:
 
 
 @pytest.mark.parametrize(("is_new", "uptime_s", "counted"), [(True, 6, 700), (False, 6, 0), (True, 3600, 0)])
-def test_only_a_new_mount_counts_from_zero(is_new: bool, uptime_s: int, counted: int) -> None:
+def test_the_first_report_counts_in_full_only_for_a_new_mount(is_new: bool, uptime_s: int, counted: int) -> None:
     reports = MountReports(100.0)
     reports.is_new = is_new
     first = reports.take(encoded(uptime_ms=1000 * uptime_s, read_bytes=700, cpu_s=2), 105.0)
@@ -66,7 +68,7 @@ def test_rates_cover_the_window_and_leave_out_locks() -> None:
     assert not reports.recent_tally(200.0).durations
 
 
-LIES = {
+BAD_COUNTERS = {
     "backwards": {"meta": latency(9, 0.5), "errors": 9, "store_errors": {"get": 9}},
     "one bucket backwards": {"meta": latency(20, 2.0)},
     "jump": {"meta": latency(1 << 60, 0.5), "errors": 1 << 60, "read_bytes": (1 << 64) - 1, "store_errors": {"get": 1 << 60}},
@@ -77,16 +79,16 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_an_impossible_counter_counts_as_unchanged(lie: str) -> None:
+@pytest.mark.parametrize("case", BAD_COUNTERS)
+def test_an_impossible_counter_counts_as_unchanged(case: str) -> None:
     honest = {"meta": latency(10, 0.5), "errors": 10, "store_errors": {"get": 10}}
     reports = MountReports(0.0)
     reports.take(encoded(**honest), 0.0)
-    grown = reports.take(encoded(**honest | LIES[lie], written_bytes=5), 5.0)
-    assert (grown.durations, grown.numbers) == ({}, {("written_bytes", ""): 5})
+    delta = reports.take(encoded(**honest | BAD_COUNTERS[case], written_bytes=5), 5.0)
+    assert (delta.durations, delta.numbers) == ({}, {("written_bytes", ""): 5})
 
 
-def test_sizes_are_bounded() -> None:
+def test_mount_reports_and_their_fields_are_limited_in_size() -> None:
     reports = MountReports(0.0)
     assert reports.take(encoded(host="h" * REPORT_BYTES_MAX), 0.0) is None
     assert reports.take(b"\xff" * 10, 0.0) is None
@@ -109,30 +111,32 @@ def test_sizes_are_bounded() -> None:
         ({"data/old": -300}, []),
     ],
 )
-def test_the_deepest_directory_that_explains_the_growth(written: dict[str, int], expected: list[str]) -> None:
-    below: Counter[str] = Counter()
+def test_growth_is_attributed_to_the_deepest_directory_that_explains_it(written: dict[str, int], expected: list[str]) -> None:
+    subtree_bytes: Counter[str] = Counter()
     for path, size in written.items():
-        below.update(dict.fromkeys({"/".join(path.split("/")[:depth]) for depth in range(5)}, size))
-    ino = {path: number for number, path in enumerate(below, 1)}
-    grown = [Growth(1, ino[path], ino[path.rpartition("/")[0]] if path else 0, size, 0) for path, size in below.items()]
-    assert sorted([one.ino for one in explaining(grown)]) == sorted([ino[path] for path in expected])
+        subtree_bytes.update(dict.fromkeys({"/".join(path.split("/")[:depth]) for depth in range(5)}, size))
+    ino = {path: number for number, path in enumerate(subtree_bytes, 1)}
+    growths = [
+        Growth(1, ino[path], ino[path.rpartition("/")[0]] if path else 0, size, 0) for path, size in subtree_bytes.items()
+    ]
+    assert sorted([growth.ino for growth in explaining(growths)]) == sorted([ino[path] for path in expected])
 
 
-def test_a_history_stays_small_and_is_finest_where_it_is_young() -> None:
+def test_the_usage_history_is_bounded_and_keeps_recent_samples_in_full() -> None:
     day_s, packed = 86400, b""
     times = [*range(0, 500 * day_s, day_s // 4), *range(500 * day_s, 500 * day_s + 6000, 10)]
     for time_s in times:
         packed = history.with_sample(packed, UsageSample(time_s, time_s, 1))
     samples = history.unpacked(packed)
     assert len(samples) <= history.SAMPLES_MAX
-    assert [one.time_s for one in samples[-90:]] == times[-90:]
+    assert [sample.time_s for sample in samples[-90:]] == times[-90:]
     assert 60 * day_s < samples[0].time_s < 103 * day_s
     shown = history.since(samples, 0)
     assert len(shown) <= history.SHOWN_MAX
     assert (shown[0], shown[-1]) == (samples[0], samples[-1])
 
 
-def test_an_idle_volume_takes_two_samples_and_a_clock_may_go_back() -> None:
+def test_an_idle_history_has_two_samples_and_tolerates_a_backward_clock_jump() -> None:
     packed = b""
     for time_s in range(0, 1000, 10):
         packed = history.with_sample(packed, UsageSample(time_s, 7, 1))
@@ -145,5 +149,7 @@ def test_an_idle_volume_takes_two_samples_and_a_clock_may_go_back() -> None:
     ("last", "capacity", "full_in_s"),
     [((200, 10), (1000, 0), 80), ((200, 20), (1000, 30), 10), ((200, 20), (0, 0), None), ((50, 10), (1000, 30), None)],
 )
-def test_when_a_volume_is_full(last: tuple[int, int], capacity: tuple[int, int], full_in_s: float | None) -> None:
+def test_the_time_until_a_volume_is_full_is_extrapolated_from_its_growth(
+    last: tuple[int, int], capacity: tuple[int, int], full_in_s: float | None
+) -> None:
     assert history.full_in_s([UsageSample(0, 100, 10), UsageSample(10, *last)], StateSettings(*capacity, 0)) == full_in_s

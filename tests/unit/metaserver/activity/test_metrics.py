@@ -30,9 +30,9 @@ from tests.kit.waiting import let_pass, until
 from tests.unit.metaserver.admin_calls import line
 from tests.unit.metaserver.working import mkdir, report, write
 
-OF_NODES = ("Every process", "Every node")
-OF_LEADERS = (*OF_NODES, "The leader", "The leader's sums of all mounts")
-OF_MIRRORS = "The leader of a mirror"
+NODE_HEADINGS = ("Every process", "Every node")
+LEADER_HEADINGS = (*NODE_HEADINGS, "The leader", "The leader's sums of all mounts")
+MIRROR_HEADING = "The leader of a mirror"
 COVERS_ALL = positions.Holdings(own_store=True, covers=(positions.ALL,))
 WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "store": {"get": latency(2, 0.3)}}
 
@@ -40,15 +40,17 @@ WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "s
 @pytest.mark.parametrize(
     ("groups", "headings"),
     [
-        (catalog.SERVER, (*OF_LEADERS, "The leader of one of several Raft groups", OF_MIRRORS)),
+        (catalog.SERVER, (*LEADER_HEADINGS, "The leader of one of several Raft groups", MIRROR_HEADING)),
         ([MetricGroup(lambda _: None, health.METRICS)], ("The verdict",)),
         (catalog.MOUNT, ("Every process", "A mount")),
         (GATEWAY, ("Every process", "A gateway")),
         (PLUGIN, ("Every process", "A CSI plugin")),
     ],
 )
-def test_the_document_has_every_metric_and_no_other(groups, headings):
-    declared = {one.name: Row(one.kind, frozenset(one.labels), one.meaning) for group in groups for one in group.metrics}
+def test_the_metrics_reference_lists_exactly_the_declared_metrics(groups, headings):
+    declared = {
+        metric.name: Row(metric.kind, frozenset(metric.labels), metric.meaning) for group in groups for metric in group.metrics
+    }
     assert documented(*headings) == declared
 
 
@@ -66,8 +68,8 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         for name in ("stranger", "admin"):
             with pytest.raises(Disconnected):
                 await site.client(name).peer()
-        found = await scrape(site.server)
-    assert found.rows() == documented(*OF_LEADERS)
+        metrics = await scrape(site.server)
+    assert metrics.rows() == documented(*LEADER_HEADINGS)
     expected = {
         "keelfs_node_is_leader": [1],
         "keelfs_node_has_leader": [1],
@@ -84,13 +86,17 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         "keelfs_mounts_store_retries_total": [3],
         "keelfs_mounts_store_hedged_total": [2],
     }
-    assert {name: found.values(name) for name in expected} == expected
-    ratios = [found("keelfs_quota_max_usage_ratio", kind=kind) for kind in ("volume", "directory", "user", "group")]
+    assert {name: metrics.values(name) for name in expected} == expected
+    ratios = [metrics("keelfs_quota_max_usage_ratio", kind=kind) for kind in ("volume", "directory", "user", "group")]
     assert ratios == [0.25, 0, 0.5, None]
-    assert [found("keelfs_sessions_refused_total", reason=why) for why in ("denied", "too-many-sessions", "tls")] == [1, 1, 0]
-    assert [found("keelfs_mounts_store_duration_seconds_bucket", le=le) for le in ("0.25", "0.5", "+Inf")] == [0, 2, 2]
-    assert found("keelfs_leader_request_duration_seconds_count", operation="mkdir") == 1
-    assert found("keelfs_log_sync_duration_seconds_count") >= 5
+    assert [metrics("keelfs_sessions_refused_total", reason=reason) for reason in ("denied", "too-many-sessions", "tls")] == [
+        1,
+        1,
+        0,
+    ]
+    assert [metrics("keelfs_mounts_store_duration_seconds_bucket", le=le) for le in ("0.25", "0.5", "+Inf")] == [0, 2, 2]
+    assert metrics("keelfs_leader_request_duration_seconds_count", operation="mkdir") == 1
+    assert metrics("keelfs_log_sync_duration_seconds_count") >= 5
 
 
 async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkeypatch):
@@ -98,33 +104,35 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
     async with serving(tmp_path / "data") as harness, line(harness) as call:
         for name in "bc":
             await harness.make_volume(name)
-        found = await scrape(harness.server)
-        assert found.values("keelfs_volume_unprotected") == [1] * 4
-        assert not [name for name in found.rows() if "_loss_" in name or "rehears" in name]
+        metrics = await scrape(harness.server)
+        assert metrics.values("keelfs_volume_unprotected") == [1] * 4
+        assert not [name for name in metrics.rows() if "_loss_" in name or "rehears" in name]
 
         settings = await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
         await call.ok("Admin.NoteRehearsal", archive=settings.archive, error="a gap")
-        held = positions.Holdings(own_store=True, covers=("vol", "b"))
-        await harness.server.leader_state.followed_by.report("far", "h:1", 0, 0, held=held)
-        found = await scrape(harness.server)
-        assert found.values("keelfs_volume_unprotected", loss="servers") == [0, 0]
-        assert [found("keelfs_volume_unprotected", loss="site", volume=name) for name in ("vol", "_other")] == [0, 1]
-        assert found("keelfs_volume_site_loss_seconds", volume="vol") > 3600
-        assert found("keelfs_backup_rehearsal_failed") == 1
-        assert found("keelfs_backup_unrehearsed_seconds") < 600
+        holdings = positions.Holdings(own_store=True, covers=("vol", "b"))
+        await harness.server.leader_state.followed_by.report("far", "h:1", 0, 0, held=holdings)
+        metrics = await scrape(harness.server)
+        assert metrics.values("keelfs_volume_unprotected", loss="servers") == [0, 0]
+        assert [metrics("keelfs_volume_unprotected", loss="site", volume=name) for name in ("vol", "_other")] == [0, 1]
+        assert metrics("keelfs_volume_site_loss_seconds", volume="vol") > 3600
+        assert metrics("keelfs_backup_rehearsal_failed") == 1
+        assert metrics("keelfs_backup_unrehearsed_seconds") < 600
 
 
-async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_path):
+async def test_a_mirror_exports_its_metrics_and_its_lag_grows_while_the_source_is_down(tmp_path):
     async with sites(tmp_path, "copy") as (source, copy), line(copy) as call:
         assert (await scrape(copy.server))("keelfs_mirror_data_pending_bytes") is None
         await call.ok("Mirror.SetStore", url="file:///copies")
-        at = mirror.find(copy.server.store)
-        await call.ok("Mirror.Copied", store="file:///copies", data_index=at.index, data_ns=at.now_ns, pending_bytes=9)
-        found = await scrape(copy.server)
-        assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
-        assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
-        assert not found.values("keelfs_volume_unprotected")
+        position = mirror.find(copy.server.store)
+        await call.ok(
+            "Mirror.Copied", store="file:///copies", data_index=position.index, data_ns=position.now_ns, pending_bytes=9
+        )
+        metrics = await scrape(copy.server)
+        assert {name: row for name, row in metrics.rows().items() if "_mirror_" in name} == documented(MIRROR_HEADING)
+        assert [metrics(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
+        assert not metrics.values("keelfs_volume_unprotected")
         follower = copy.server.leader_state.follower
         await until(lambda: not follower.source_report.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
@@ -133,51 +141,64 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         assert 0 < lags[0] < lags[1]
 
 
-async def test_a_liar_changes_no_other_volume_and_breaks_no_scrape(tmp_path):
+async def test_a_bogus_mount_report_affects_no_other_volume_and_breaks_no_scrape(tmp_path):
     async with serving(tmp_path) as harness:
         await harness.make_volume("other")
         await report(await harness.peer(), **WORK)
-        before, most = await scrape(harness.server), (1 << 64) - 1
-        lies = {
+        before, u64_max = await scrape(harness.server), (1 << 64) - 1
+        bogus_operations = {
             'x"} 1\n': latency(1, 1),
-            "read": Latency(counts=[most] * 17),
+            "read": Latency(counts=[u64_max] * 17),
             "write": Latency(counts=[1] * 17, sum_s=math.nan),
         }
         for _ in range(2):
-            await report(await harness.peer(volume="other"), operations=lies, errors=most, dirty_bytes=most, version="\n")
-        liar = await harness.peer(volume="other")
-        await liar.ask([meta_pb2.Request(confirm=meta_pb2.Confirm())], report=b"\xff")
-        harness.server.resources.totals.mounts["other"].add(Tally(numbers={("read_bytes", ""): most + 8}))
+            await report(
+                await harness.peer(volume="other"),
+                operations=bogus_operations,
+                errors=u64_max,
+                dirty_bytes=u64_max,
+                version="\n",
+            )
+        hostile = await harness.peer(volume="other")
+        await hostile.ask([meta_pb2.Request(confirm=meta_pb2.Confirm())], report=b"\xff")
+        harness.server.resources.totals.mounts["other"].add(Tally(numbers={("read_bytes", ""): u64_max + 8}))
         after = await scrape(harness.server)
-    ours = [[one for one in found.samples if one.labels.get("volume") == "vol"] for found in (before, after)]
-    assert ours[0] == ours[1]
-    assert all(math.isfinite(one.value) for one in after.samples)
+    vol_samples = [
+        [sample for sample in metrics.samples if sample.labels.get("volume") == "vol"] for metrics in (before, after)
+    ]
+    assert vol_samples[0] == vol_samples[1]
+    assert all(math.isfinite(sample.value) for sample in after.samples)
     assert not after.values("keelfs_mounts_operation_duration_seconds_count", volume="other")
     assert (after("keelfs_reports_ignored_total"), after("keelfs_mounts_read_bytes_total", volume="other")) == (1, 7)
 
 
-async def test_further_volumes_share_a_label_whose_counters_never_go_down(tmp_path, monkeypatch):
+async def test_volumes_beyond_the_label_limit_share_one_monotonic_series(tmp_path, monkeypatch):
     monkeypatch.setattr(totals, "LABELS_MAX", 3)
     async with serving(tmp_path) as harness, line(harness) as call:
         for name in "bcde":
             await harness.make_volume(name, capacity_bytes=1 << 30)
             await report(await harness.peer(volume=name), read_bytes=5)
-        found = await scrape(harness.server)
-        assert {one.labels["volume"] for one in found.samples if "volume" in one.labels} == {"vol", "b", "c", "_other"}
+        metrics = await scrape(harness.server)
+        assert {sample.labels["volume"] for sample in metrics.samples if "volume" in sample.labels} == {
+            "vol",
+            "b",
+            "c",
+            "_other",
+        }
         names = ("mounts_read_bytes_total", "volume_used_inodes", "volume_capacity_bytes", "mounts_connected")
-        assert [found(f"keelfs_{name}", volume="_other") for name in names] == [10, 2, None, 2]
+        assert [metrics(f"keelfs_{name}", volume="_other") for name in names] == [10, 2, None, 2]
         await call.ok("Admin.DestroyVolume", name="b", force=True)
-        found = await scrape(harness.server)
-        assert [found("keelfs_mounts_read_bytes_total", volume=name) for name in ("b", "d", "_other")] == [None, 0, 10]
+        metrics = await scrape(harness.server)
+        assert [metrics("keelfs_mounts_read_bytes_total", volume=name) for name in ("b", "d", "_other")] == [None, 0, 10]
 
 
-async def test_a_node_that_is_short_of_space_is_scraped(tmp_path):
+async def test_a_node_that_is_short_of_space_still_serves_metrics(tmp_path):
     async with serving(tmp_path, volume=False, reserve_bytes=1 << 62) as harness:
         assert (await scrape(harness.server))("keelfs_node_read_only") == 1
 
 
-async def test_a_failing_metric_costs_one_scrape():
-    broken = [MetricGroup(lambda it: it, [Metric("broken", "gauge", "", lambda it: 1 / it.pop())])]
+async def test_a_failing_metric_fails_only_one_scrape():
+    broken = [MetricGroup(lambda divisors: divisors, [Metric("broken", "gauge", "", lambda divisors: 1 / divisors.pop())])]
     async with endpoint.serving("127.0.0.1:0", broken, [1, 0]) as port:
         with pytest.raises(urllib.error.HTTPError, match="500") as failed:
             await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
@@ -185,40 +206,40 @@ async def test_a_failing_metric_costs_one_scrape():
         assert (await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}"))("broken") == 1
 
 
-async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
+async def test_scrapes_are_paced_to_a_small_share_of_the_servers_time():
     began_s = []
 
-    def look(_):
+    def collect(_):
         began_s.append(time.monotonic())
         let_pass(0.02, "a slow collector")
 
-    async with endpoint.serving("127.0.0.1:0", [MetricGroup(look, ())], None) as port:
+    async with endpoint.serving("127.0.0.1:0", [MetricGroup(collect, ())], None) as port:
         for _ in range(2):
             await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
     assert began_s[1] - began_s[0] > 0.15
 
 
-async def test_scrapes_that_wait_share_an_answer_so_that_abandoned_ones_do_not_pile_up():
-    looks = []
-    async with endpoint.serving("127.0.0.1:0", [MetricGroup(looks.append, ())], None) as port:
+async def test_concurrent_scrapes_share_one_collection():
+    collections = []
+    async with endpoint.serving("127.0.0.1:0", [MetricGroup(collections.append, ())], None) as port:
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(10)]
         for _, writer in streams:
             writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
         for reader, writer in streams:
             assert (await reader.read()).startswith(b"HTTP/1.1 200")
             writer.close()
-    assert len(looks) < 10
+    assert len(collections) < 10
 
 
-async def test_the_usage_of_a_volume_is_that_of_df_and_its_trash_is_shown_apart(tmp_path):
+async def test_volume_usage_matches_df_and_trash_is_reported_separately(tmp_path):
     async with serving(tmp_path, volume=False) as harness, line(harness) as call:
         await harness.make_volume(capacity_bytes=1 << 20, trash_days=1)
         peer = await harness.peer()
         await write(peer, peer.root, 15 << 16)
         await call.ok("Admin.RemoveTree", volume="vol", path=b"/file")
         df = (await peer.read(statfs=meta_pb2.StatFs(ino=peer.root))).statfs
-        told, found = await call.ok("Admin.GetVolume", name="vol"), await scrape(harness.server)
-        assert (told.bytes_used, told.inodes_used) == (df.bytes_used, df.inodes_used)
-        assert (told.bytes_used, told.trash_bytes) == (0, 15 << 16)
+        volume, metrics = await call.ok("Admin.GetVolume", name="vol"), await scrape(harness.server)
+        assert (volume.bytes_used, volume.inodes_used) == (df.bytes_used, df.inodes_used)
+        assert (volume.bytes_used, volume.trash_bytes) == (0, 15 << 16)
         names = ("used_bytes", "used_inodes", "trash_bytes")
-        assert [found(f"keelfs_volume_{name}") for name in names] == [0, df.inodes_used, 15 << 16]
+        assert [metrics(f"keelfs_volume_{name}") for name in names] == [0, df.inodes_used, 15 << 16]

@@ -1,4 +1,4 @@
-"""For the tests with a server in this process."""
+"""Fixtures for the backup tests that run a server in this process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.metaserver.archived import Bucket
 
 @pytest.fixture
 def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
-    """Its cluster uploads, retries and looks at its volumes without delay."""
+    """A bucket for backups. The intervals of uploads, retries and volume checks are shortened to 20 ms."""
     for name in ("archiver.INTERVAL_S", "volume_backups.INTERVAL_S", "volume_backups.ROUND_S"):
         monkeypatch.setattr(f"keelfs.metaserver.backup.{name}", 0.02)
     return Bucket(tmp_path / "objects")

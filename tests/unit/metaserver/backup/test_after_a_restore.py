@@ -1,4 +1,4 @@
-"""What one recovery, move or new address leaves behind must not mislead the next command. The servers are in this process."""
+"""State left by a restore, a move or an address change must not mislead the next command. The servers run in this process."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, flush
 
 
 @pytest.mark.full
-async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the_next(bucket: Bucket, tmp_path: Path) -> None:
-    """Its old copy of the volume would replace the present one."""
+async def test_a_raft_group_omitted_by_one_restore_is_omitted_by_the_next(bucket: Bucket, tmp_path: Path) -> None:
+    """If the group came back, its old copy of the volume would replace the current one."""
     async with groups(tmp_path, 1, spare=1) as nodes:
         await nodes.create("vol", 1, store=bucket.store.url)
         await nodes.admin(lambda client: [client.set_backups(bucket.store.url, KEY), client.run_backup("vol")])
-        then_ns = time.time_ns()
+        restore_point_ns = time.time_ns()
         await nodes.add()
         await nodes.admin(lambda client: relocation.move(client, "vol", 2, lambda _: None))
-        await until(lambda: [one.group for one in bucket.archive.volumes()[0]] == [2], "the volume to be listed there")
-    done = await bucket.restore(tmp_path / "earlier", until_ns=then_ns)
-    assert (list(done.wall_ns), done.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
+        await until(lambda: [entry.group for entry in bucket.archive.volumes()[0]] == [2], "the volume to be listed there")
+    outcome = await bucket.restore(tmp_path / "earlier", until_ns=restore_point_ns)
+    assert (list(outcome.wall_ns), outcome.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
     latest, earlier = bucket.archive.volumes()
-    assert ([one.group for one in latest if one.group == 2], earlier[-1].group) == ([], 2)
+    assert ([entry.group for entry in latest if entry.group == 2], earlier[-1].group) == ([], 2)
     async with bucket.served(tmp_path / "earlier") as site:
         await bucket.has_all(site)
     assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []
@@ -55,22 +55,22 @@ async def test_a_rehearsal_without_the_cluster_reports_what_a_restore_would_refu
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("lost", 2, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
-        await nodes.admin(lambda client: [one.flush_backups() for one in client.each_group().values()])
+        await nodes.admin(lambda client: [group_client.flush_backups() for group_client in client.each_group().values()])
         await nodes.admin(lambda client: client.set_backups("", b""))
     assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == [2]
     shutil.rmtree(bucket.file("bases/2"))
-    found = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
-    assert found.errors == ["Raft group 2 has no backup, so these volumes are lost: lost"]
-    assert found.warnings == ["these backups are not the cluster's newest: its backups were turned off"]
+    rehearsal = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
+    assert rehearsal.errors == ["Raft group 2 has no backup, so these volumes are lost: lost"]
+    assert rehearsal.warnings == ["these backups are not the cluster's newest: its backups were turned off"]
 
 
-async def test_a_volume_does_not_leave_the_store_that_has_the_data_of_a_listed_backup(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_store_move_is_refused_if_it_would_leave_backup_data_behind(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await back_up(site)
-        then_ns = time.time_ns()
+        restore_point_ns = time.time_ns()
         await bucket.write(await site.peer(), 1)
         await flush(site)
-    await bucket.restore(tmp_path / "data", until_ns=then_ns)
+    await bucket.restore(tmp_path / "data", until_ns=restore_point_ns)
     assert len(bucket.earlier()) == 2, "a leader that starts first would not keep the data of the skipped changes"
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
@@ -78,9 +78,7 @@ async def test_a_volume_does_not_leave_the_store_that_has_the_data_of_a_listed_b
             await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
 
 
-async def test_the_backups_name_the_present_addresses_and_their_deletion_says_what_is_unknown(
-    bucket: Bucket, tmp_path: Path
-) -> None:
+async def test_deleting_backups_checks_for_a_live_cluster_at_its_latest_addresses(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
     async with bucket.served(tmp_path / "data") as site:  # on other ports
@@ -91,7 +89,7 @@ async def test_the_backups_name_the_present_addresses_and_their_deletion_says_wh
     assert "if it still runs elsewhere" in await asyncio.to_thread(removal.require_unused, bucket.archive)
 
 
-async def test_a_repeated_format_sets_up_the_backups_that_an_interrupted_one_has_not(
+async def test_repeating_an_interrupted_format_sets_up_backups(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_setup, "usual_file", lambda name: tmp_path / name)
@@ -104,7 +102,9 @@ async def test_a_repeated_format_sets_up_the_backups_that_an_interrupted_one_has
         assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
 
 
-async def test_a_repeated_up_sets_up_the_backups_too(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeating_an_interrupted_keelfs_up_sets_up_backups(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(supervisor, "VOLUME", "vol")
     up = supervisor.Supervisor(Mock(), None, print)
     async with serving(tmp_path / "data", volume=False) as site:
@@ -114,25 +114,27 @@ async def test_a_repeated_up_sets_up_the_backups_too(bucket: Bucket, tmp_path: P
 
 
 @pytest.mark.full
-async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
-    """Otherwise a restore advises the former one, and keeps all data for it."""
-    other, said = Bucket(tmp_path / "other"), list[str]()
+async def test_changing_the_archive_updates_the_ownership_records(bucket: Bucket, tmp_path: Path) -> None:
+    """With stale records, a restore would recommend the former archive and keep all data for it."""
+    other, messages = Bucket(tmp_path / "other"), list[str]()
     async with bucket.served(tmp_path / "data") as site:
-        await ask(site, lambda client: backup_setup.change(client, other.store.url, KEY, said.append))
+        await ask(site, lambda client: backup_setup.change(client, other.store.url, KEY, messages.append))
     assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == other.archive.id
-    assert [text.partition(",")[0] for text in said] == ["the former backups get no more changes"]
+    assert [text.partition(",")[0] for text in messages] == ["the former backups get no more changes"]
     assert not (await other.restore(tmp_path / "restored")).problems
 
 
-async def test_a_mistyped_file_of_a_new_key_does_not_pass_for_a_change_of_the_key(bucket: Bucket, tmp_path: Path) -> None:
-    said = list[str]()
+async def test_a_mistyped_key_file_path_reports_that_the_key_has_not_changed(bucket: Bucket, tmp_path: Path) -> None:
+    messages = list[str]()
     async with bucket.served(tmp_path / "data") as site:
-        await ask(site, lambda client: backup_setup.set_up(client, bucket.store.url, tmp_path / "typo", said.append))
-    assert said[0].endswith("the key has not changed")
+        await ask(site, lambda client: backup_setup.set_up(client, bucket.store.url, tmp_path / "typo", messages.append))
+    assert messages[0].endswith("the key has not changed")
 
 
 @pytest.mark.full
-async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
+async def test_switching_to_an_incomplete_archive_copy_adds_a_base_and_ends_the_original(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
         (tmp_path / "alias").symlink_to(bucket.path)
@@ -157,7 +159,7 @@ async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is
 async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader that was given the address of an incomplete copy ends before it has written a base there."""
+    """The leader that was given the address of an incomplete copy stops before it has written a base there."""
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
         await flush(site)
@@ -171,11 +173,11 @@ async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address
 
 
 async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
-    """Restore a backup of the volume as a copy, and return the name of the store in which that looks for its data."""
-    opened = source.OpenedArchive(bucket.archive, bucket.store.url)
-    chosen = source.chosen(opened, "vol", backup)
-    done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "copy", silent))
-    return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]
+    """Restore a backup of the volume as a copy, and return the name of the store from which the copy reads its data."""
+    archive = source.OpenedArchive(bucket.archive, bucket.store.url)
+    chosen_backup = source.chosen(archive, "vol", backup)
+    outcome = await ask(site, lambda client: volume_restore.restore(archive, chosen_backup, 0, client, "copy", silent))
+    return store_owner.store_urls(outcome.loaded.volume)[0].rpartition("/")[2]
 
 
 @pytest.mark.full
@@ -183,7 +185,7 @@ async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
 async def test_a_backup_with_a_damaged_description_is_restored(
     bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str], is_latest: bool
 ) -> None:
-    """The rehearsal passed, and the restore found no such backup, or no such volume."""
+    """Regression: the rehearsal passed, but the restore found no such backup, or no such volume."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         earlier = await back_up(site)
@@ -195,12 +197,12 @@ async def test_a_backup_with_a_damaged_description_is_restored(
 
 @pytest.mark.full
 async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
-    """As after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
-    own = Bucket(tmp_path / "own")
+    """This happens after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
+    mirror_bucket = Bucket(tmp_path / "own")
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
-        await ask(site, lambda client: client.set_backups(own.store.url, KEY))
-        await ask(site, lambda client: client.set_volume("vol", json.dumps({"store": own.store.url})))
+        await ask(site, lambda client: client.set_backups(mirror_bucket.store.url, KEY))
+        await ask(site, lambda client: client.set_volume("vol", json.dumps({"store": mirror_bucket.store.url})))
         assert await store_of_copy(site, bucket, "latest") == bucket.path.name
 
 
@@ -209,13 +211,13 @@ async def test_another_cluster_finds_the_data_of_an_earlier_backup_after_a_move(
         name, before = await back_up(site), bucket.archive.volumes()[0]
         await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
         await until(lambda: set(before).isdisjoint(bucket.archive.volumes()[0]), "the new store to be listed")
-    shutil.rmtree(bucket.path / "vol")  # as the move has allowed
+    shutil.rmtree(bucket.path / "vol")  # allowed once the move has finished
     async with serving(tmp_path / "other", volume=False) as site:
         assert await store_of_copy(site, bucket, name) == "new"
 
 
 @pytest.mark.full
-async def test_a_copy_is_refused_while_its_data_is_in_two_stores(bucket: Bucket, tmp_path: Path) -> None:
+async def test_restoring_a_copy_is_refused_during_a_store_move(bucket: Bucket, tmp_path: Path) -> None:
     new = Bucket(tmp_path / "new").store.url
     async with bucket.served(tmp_path / "data") as site, serving(tmp_path / "other", volume=False) as other:
         before = await back_up(site)
@@ -227,15 +229,17 @@ async def test_a_copy_is_refused_while_its_data_is_in_two_stores(bucket: Bucket,
                 await store_of_copy(target, bucket, backup)
         assert await store_of_copy(site, bucket, before) == bucket.path.name
         await ask(site, lambda client: moving.move(client, "vol", new, print, settle_s=0))
-        opened = source.OpenedArchive(bucket.archive, bucket.store.url)
-        chosen = source.chosen(opened, "vol", during)
-        done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "second", silent))
-        assert store_owner.store_urls(done.loaded.volume) == [new]
-        assert "unless that move has finished" in done.loaded.warnings[0]
+        archive = source.OpenedArchive(bucket.archive, bucket.store.url)
+        chosen_backup = source.chosen(archive, "vol", during)
+        outcome = await ask(site, lambda client: volume_restore.restore(archive, chosen_backup, 0, client, "second", silent))
+        assert store_owner.store_urls(outcome.loaded.volume) == [new]
+        assert "unless that move has finished" in outcome.loaded.warnings[0]
 
 
 @pytest.mark.parametrize("is_interrupted", [True, False])
-async def test_a_destroy_can_be_repeated_or_says_what_it_has_left(bucket: Bucket, tmp_path: Path, is_interrupted: bool) -> None:
+async def test_a_failed_destroy_can_be_repeated_or_reports_the_remaining_objects(
+    bucket: Bucket, tmp_path: Path, is_interrupted: bool
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         destroy = partial(destroy_volume, f"keel://{site.listen}/vol", yes=True, force=True, admin_at=site.admin)

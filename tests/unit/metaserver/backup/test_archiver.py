@@ -51,7 +51,7 @@ from tests.unit.metaserver.fake_cluster import cluster
 
 
 class Outage:
-    """The puts whose key has `part` fail. `refused`: their number."""
+    """Makes each put fail whose key contains `part`, and counts the failures in `refused`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.part: str | None = None
@@ -66,9 +66,9 @@ class Outage:
 
         monkeypatch.setattr(LocalDir, "put", failing)
 
-    async def lasts(self, attempts: int = 3) -> None:
-        wanted = self.refused + attempts
-        await until(lambda: self.refused >= wanted)
+    async def wait_for_failures(self, attempts: int = 3) -> None:
+        target_count = self.refused + attempts
+        await until(lambda: self.refused >= target_count)
 
 
 async def status(site: Harness) -> Any:
@@ -79,19 +79,19 @@ async def set_volume(site: Harness, **changes: int) -> None:
     await ask(site, lambda client: client.set_volume("vol", json.dumps(changes)))
 
 
-async def rehearsed(bucket: Bucket, site: Harness) -> Rehearsed:
+async def run_rehearsal(bucket: Bucket, site: Harness) -> Rehearsed:
     return await ask(site, lambda client: rehearse(bucket.archive, 1, client, silent))
 
 
-def snapshots_of(site: Harness, peer: Peer) -> int:
+def count_backup_snapshots(site: Harness, peer: Peer) -> int:
     return len(list(catalog.numbers(site.server.store, peer.attached.volume_id, peer.root, catalog.Scope.BACKUP)))
 
 
-async def queued(site: Harness) -> None:
+async def wait_for_pending_deletion(site: Harness) -> None:
     await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
 
 
-async def test_an_idle_cluster_writes_nothing_until_the_next_change(bucket: Bucket, tmp_path: Path) -> None:
+async def test_an_idle_cluster_uploads_nothing_until_the_next_change(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
         await flush(site)
@@ -114,13 +114,13 @@ async def test_the_delete_queue_waits_for_the_archive(bucket: Bucket, tmp_path: 
         await flush(site)
         outage.part = "/log/"
         await remove(peer, 1)
-        await queued(site)
-        await outage.lasts()
+        await wait_for_pending_deletion(site)
+        await outage.wait_for_failures()
         assert (await deletable(peer), files_in(await bucket.state())) == ([], {1})
         assert "the store is away" in (await status(site)).backup.error
         with pytest.raises(ClientError, match="not current: the store is away"):
             await back_up(site)
-        assert not snapshots_of(site, peer), "it would push out a listed backup"
+        assert not count_backup_snapshots(site, peer), "it would push out a listed backup"
         outage.part = None
         assert await until(lambda: deletable(peer)) == [number]
         assert (files_in(await bucket.state()), (await status(site)).backup.error) == (set(), "")
@@ -137,11 +137,11 @@ async def test_a_backup_keeps_its_data_until_it_expires(bucket: Bucket, tmp_path
         names = [await back_up(site)]
         assert (len(bucket.earlier()), await deletable(peer)) == (2, [])
         names.append(await back_up(site))
-        assert ([one.name for one in bucket.earlier()], snapshots_of(site, peer)) == (names, 2)
+        assert ([backup.name for backup in bucket.earlier()], count_backup_snapshots(site, peer)) == (names, 2)
         assert await until(lambda: deletable(peer)) == [number]
         await set_volume(site, backup_count=1)
-        await until(lambda: snapshots_of(site, peer) == 1, "a lower count to take effect")
-        assert [one.name for one in bucket.earlier()] == names[1:]
+        await until(lambda: count_backup_snapshots(site, peer) == 1, "a lower count to take effect")
+        assert [backup.name for backup in bucket.earlier()] == names[1:]
         await ask(site, lambda client: client.destroy_volume("vol", force=True))
         assert bucket.archive.volumes() == ([], [])
 
@@ -159,7 +159,7 @@ async def test_only_a_volume_that_has_changed_gets_another_backup(bucket: Bucket
         assert await bucket.files_of_backups() == [{1}, {1, 2}]
 
 
-async def test_a_store_that_hangs_stops_neither_requests_nor_the_server(
+async def test_a_hanging_backup_store_blocks_neither_requests_nor_shutdown(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hangs, has_ended = threading.Event(), threading.Event()
@@ -202,7 +202,7 @@ async def test_a_restart_continues_the_timeline_unless_the_changelog_is_trimmed(
             return await read(log, after, *more)
 
         monkeypatch.setattr(Changelog, "read", trimmed)
-        await outage.lasts()
+        await outage.wait_for_failures()
         outage.part = None
         await until(lambda: not site.server.leader_state.archiver.error)
         await bucket.has_all(site)
@@ -211,7 +211,7 @@ async def test_a_restart_continues_the_timeline_unless_the_changelog_is_trimmed(
 
 
 async def new_base(bucket: Bucket, site: Harness) -> None:
-    """As after a rehearsal that has failed."""
+    """Force a new base by reporting a failed rehearsal, and wait until it is written."""
     archiver = site.server.leader_state.archiver
     before = archiver.timeline.base
     await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", "", needs_base=True))
@@ -219,7 +219,7 @@ async def new_base(bucket: Bucket, site: Harness) -> None:
 
 
 @pytest.mark.full
-async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_restorable(
+async def test_old_bases_are_pruned_and_every_listed_backup_stays_restorable(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, "LOG_BYTES_MIN", 2 * retention.SEGMENT_BYTES_MIN)
@@ -240,7 +240,7 @@ async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_rest
 @pytest.mark.full
 @pytest.mark.parametrize("step", ["install", "advance", "_apply"])
 async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: Bucket, tmp_path: Path, step: str) -> None:
-    """It reported intact backups as damaged, and advised restoring an older state."""
+    """Regression: the rehearsal reported intact backups as damaged, and advised restoring an older state."""
     async with bucket.served(tmp_path / "data") as site:
         peer, loop, numbers = await site.peer(), asyncio.get_running_loop(), itertools.count()
         await bucket.write(peer, next(numbers))
@@ -250,7 +250,7 @@ async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: 
         async def is_pruned() -> bool:
             await bucket.write(peer, next(numbers))
             await flush(site)
-            return all(one.after > first.at for one in bucket.archive.segments(1))
+            return all(segment.after > first.at for segment in bucket.archive.segments(1))
 
         def delayed(replay: ArchiveReplay, *arguments: Any) -> Any:
             with patch:  # only the first call is delayed
@@ -260,22 +260,23 @@ async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: 
 
         with ExitStack() as patch:
             patch.enter_context(mock.patch.object(ArchiveReplay, step, delayed))
-            found = await rehearsed(bucket, site)
+            rehearsal = await run_rehearsal(bucket, site)
         assert first not in bucket.archive.bases()
-        assert (found.errors, found.is_compared) == ([], True)
+        assert (rehearsal.errors, rehearsal.is_compared) == ([], True)
 
 
 async def test_a_rehearsal_starts_over_when_the_cluster_begins_a_timeline(bucket: Bucket, tmp_path: Path) -> None:
-    """The new timeline has its log before its first base, which looked like damage."""
+    """Regression: a new timeline's log is uploaded before its first base, which the rehearsal mistook for damage."""
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
     advance = ArchiveReplay.advance
 
-    def overtaken(replay: ArchiveReplay, *arguments: Any) -> None:
+    def advance_after_new_timeline(replay: ArchiveReplay, *arguments: Any) -> None:
         add_log_without_a_base(bucket, time.time_ns())
         advance(replay, *arguments)
 
-    with mock.patch.object(ArchiveReplay, "advance", overtaken), pytest.raises(BaseReplaced):  # each attempt is overtaken
+    # Every attempt sees a newer timeline.
+    with mock.patch.object(ArchiveReplay, "advance", advance_after_new_timeline), pytest.raises(BaseReplaced):
         await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
 
 
@@ -286,12 +287,12 @@ def add_log_without_a_base(bucket: Bucket, created_ns: int) -> None:
 
 
 def advised_ns(error: Exception) -> int:
-    """The time after `--until` in a message."""
+    """Return the time that the error message recommends for `--until`, in nanoseconds."""
     text = str(error).rpartition("--until ")[2].strip("'")
     return round(datetime.fromisoformat(f"{text}Z").timestamp() * 1000) * 10**6
 
 
-async def test_a_restore_to_a_time_does_not_end_in_a_timeline_that_was_replaced_by_then(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_point_in_time_restore_refuses_a_timeline_superseded_by_that_time(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         await flush(site)
@@ -309,14 +310,14 @@ async def test_a_restore_to_a_time_does_not_end_in_a_timeline_that_was_replaced_
 async def test_a_restore_notices_that_the_end_of_the_log_is_lost(
     bucket: Bucket, tmp_path: Path, later: str, until_ns: int
 ) -> None:
-    """That left no gap, so the restore gave a state older than a damaged base, or than a listed backup."""
+    """Regression: a lost tail leaves no gap, so the restore returned a state older than a damaged base or a listed backup."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
-        await back_up(site)  # it keeps the first base
-        kept = len(bucket.archive.segments(1))
+        await back_up(site)  # this backup prevents pruning of the first base
+        intact_count = len(bucket.archive.segments(1))
         await bucket.write(peer, 2)
         await (new_base(bucket, site) if later == "base" else back_up(site))
-    bucket.store.delete([one.stored.key for one in bucket.archive.segments(1)[kept:]])
+    bucket.store.delete([segment.stored.key for segment in bucket.archive.segments(1)[intact_count:]])
     if later == "base":
         bucket.file(f"bases/{bucket.archive.bases()[-1].path}.*").write_bytes(b"rot")
     with pytest.raises(ArchiveDamaged, match="has a gap") as refused:
@@ -324,8 +325,8 @@ async def test_a_restore_notices_that_the_end_of_the_log_is_lost(
     assert files_in(await bucket.state(until_ns=advised_ns(refused.value))) == {1}
 
 
-async def test_the_log_of_an_idle_cluster_reaches_a_new_base(bucket: Bucket, tmp_path: Path) -> None:
-    """Otherwise a restore to a time could not tell an idle cluster from a lost log."""
+async def test_an_idle_cluster_uploads_its_log_up_to_each_new_base(bucket: Bucket, tmp_path: Path) -> None:
+    """Without this, a point-in-time restore could not distinguish an idle cluster from a lost log."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         await back_up(site)
@@ -337,7 +338,7 @@ async def test_the_log_of_an_idle_cluster_reaches_a_new_base(bucket: Bucket, tmp
     assert files_in(await bucket.state(until_ns=until_ns)) == {1}
 
 
-async def test_no_base_is_written_ahead_of_a_failing_log(
+async def test_no_base_is_written_while_log_uploads_fail(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outage = Outage(monkeypatch)
@@ -345,7 +346,7 @@ async def test_no_base_is_written_ahead_of_a_failing_log(
         outage.part = "/log/"
         await site.peer()
         site.server.leader_state.archiver.want_base()
-        await outage.lasts(5)
+        await outage.wait_for_failures(5)
         assert len(bucket.archive.bases()) == 1
         outage.part = None
         await until(lambda: len(bucket.archive.bases()) == 2, "the base")
@@ -367,20 +368,20 @@ async def test_the_end_of_a_timeline_is_kept_for_a_volume_with_a_damaged_descrip
     bucket.file("volumes/*/latest_*").write_bytes(b"rot")
     keep_end(bucket.archive, 1)
     assert await bucket.files_of_backups() == [set(), {1}]
-    assert [one.volume for one in bucket.archive.describe(bucket.earlier())] == ["vol", "vol"]
+    assert [description.volume for description in bucket.archive.describe(bucket.earlier())] == ["vol", "vol"]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("until_ns", [0, 1 << 62])
 @pytest.mark.parametrize("is_pruned", [True, False])
 async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, is_pruned: bool, until_ns: int) -> None:
-    """The log of the old timeline was pruned as a whole. That left no gap, so the restore ended at the base without a word."""
+    """Regression: pruning the whole log of the old timeline left no gap, so the restore silently stopped at the base."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         await flush(site)
     archive, target = bucket.archive, RecoveryTarget(1, until_ns=until_ns)
 
-    def overtaken() -> None:
+    def replay_during_new_timeline() -> None:
         with ArchiveReplay(archive, target, tmp_path, silent) as replay:
             old = replay.install(read_listing(archive, target))
             new = archive.add_base(1, "000009-99999999", 100, changelog_pb2.ArchivedBase(), [b"state"])
@@ -388,7 +389,7 @@ async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, i
             replay.advance()
 
     with pytest.raises(BaseReplaced):
-        await asyncio.to_thread(overtaken)
+        await asyncio.to_thread(replay_during_new_timeline)
 
 
 @pytest.mark.full
@@ -400,12 +401,12 @@ async def test_a_restore_falls_back_from_a_damaged_base_and_a_rehearsal_reports_
         await bucket.write(peer := await site.peer(), 1)
         await new_base(bucket, site)
         await bucket.write(peer, 2)
-        found = await rehearsed(bucket, site)
-        assert (found.errors, found.warnings, found.is_compared, found.objects) == ([], [], True, 2)
+        rehearsal = await run_rehearsal(bucket, site)
+        assert (rehearsal.errors, rehearsal.warnings, rehearsal.is_compared, rehearsal.objects) == ([], [], True, 2)
         bucket.file(damaged.format(bucket.archive.bases()[-1].path)).write_bytes(b"rot")
         await bucket.has_all(site)
         assert "using an older base" in capsys.readouterr().err
-        assert "is damaged" in (await rehearsed(bucket, site)).errors[0]
+        assert "is damaged" in (await run_rehearsal(bucket, site)).errors[0]
 
 
 @pytest.mark.full
@@ -416,7 +417,7 @@ async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: 
         for number, (old, new) in enumerate([("n1", "n2"), ("n2", "n3"), ("n3", "n1")]):
             await back_up(nodes[old])
             outage.part = "/log/"
-            await bucket.write(peer := await nodes[old].peer(), number)  # which only the next leader uploads
+            await bucket.write(peer := await nodes[old].peer(), number)  # only the next leader can upload this change
             await peer.send(pb.ClientFrame(detach=True))
             await peer.ending()
             nodes.log.lead(new)
@@ -432,45 +433,48 @@ async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: 
 async def test_a_move_waits_for_the_archives_of_both_groups(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, behind: int
 ) -> None:
-    outage, said = Outage(monkeypatch), list[str]()
+    outage, messages = Outage(monkeypatch), list[str]()
     monkeypatch.setattr(relocation, "_REPORT_S", 0)
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("vol", 1, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
         await nodes.admin(lambda client: [client.run_backup("vol"), client.of_group(2).flush_backups()])
         outage.part = f"/log/{behind}/"
-        moving = asyncio.create_task(nodes.admin(lambda client: relocation.move(client, "vol", 2, said.append)))
+        move_task = asyncio.create_task(nodes.admin(lambda client: relocation.move(client, "vol", 2, messages.append)))
         try:
-            await until(lambda: moving.done() or "waiting" in "".join(said))
-            await outage.lasts(25)
-            assert not moving.done()
+            await until(lambda: move_task.done() or "waiting" in "".join(messages))
+            await outage.wait_for_failures(25)
+            assert not move_task.done()
         finally:
             outage.part = None
-            await moving
+            await move_task
         await nodes.admin(lambda client: client.run_backup("vol"))
         latest, earlier = bucket.archive.volumes()
-        assert ([one.group for one in latest], [one.group for one in earlier]) == ([2], [1, 2])
+        assert ([entry.group for entry in latest], [entry.group for entry in earlier]) == ([2], [1, 2])
 
 
-async def go_on(bucket: Bucket, site: Harness) -> None:
-    """What the old state will lack."""
+async def make_later_changes(bucket: Bucket, site: Harness) -> None:
+    """Write two files with a backup between them. An older copy of the state lacks all of these."""
     await bucket.write(peer := await site.peer(), 2)
     await back_up(site)
     await bucket.write(peer, 3)
     await flush(site)
 
 
-async def require_kept(bucket: Bucket, site: Harness, number: int) -> None:
-    """The site has gone back to before `go_on`. It frees the slice of the first file only when no backup has it any more."""
+async def assert_backup_data_is_kept(bucket: Bucket, site: Harness, number: int) -> None:
+    """Assert that the first file's slice, `number`, is freed only after all backups that contain it are deleted.
+
+    The state of `site` is from before `make_later_changes`.
+    """
     await bucket.has_all(site)
     await remove(peer := await site.peer(), 1)
-    await queued(site)
+    await wait_for_pending_deletion(site)
     await flush(site)
     assert (await deletable(peer), await bucket.files_of_backups()) == ([], [{1, 2}, {1, 2, 3}])
     assert await ask(site, lambda client: client.kept_for_backups("vol")) > number + 2
-    for about in bucket.archive.describe(bucket.earlier()):
+    for description in bucket.archive.describe(bucket.earlier()):
         assert not await deletable(peer)
-        await ask(site, lambda client, about=about: client.delete_backup(about))  # type: ignore[misc]
+        await ask(site, lambda client, description=description: client.delete_backup(description))  # type: ignore[misc]
     assert await until(lambda: deletable(peer)) == [number]
 
 
@@ -484,59 +488,57 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
     clone_disk(tmp_path / "lost", tmp_path / "survivor")
     async with bucket.served(tmp_path / "lost", **node) as site:
         await until(lambda: site.server.leader_state)
-        await go_on(bucket, site)
+        await make_later_changes(bucket, site)
     await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
     async with bucket.served(tmp_path / "survivor", **node) as site:
         await until(lambda: site.server.leader_state)
-        await require_kept(bucket, site, number)
+        await assert_backup_data_is_kept(bucket, site, number)
 
 
 @pytest.mark.full
-async def test_a_forced_promotion_breaks_no_listed_backup_and_the_source_stops_writing(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_forced_promotion_keeps_all_backups_and_the_old_source_stops_uploading(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "source") as site:
         number = await bucket.write(peer := await site.peer(), 1)
         await peer.send(pb.ClientFrame(detach=True))
         await peer.ending()
         copied(site, tmp_path / "mirror")
-        await go_on(bucket, site)
+        await make_later_changes(bucket, site)
     async with bucket.served(tmp_path / "mirror") as site:
         assert len(bucket.timelines()) == 1
         await promote(site, force=True)
-        await require_kept(bucket, site, number)
+        await assert_backup_data_is_kept(bucket, site, number)
     before = bucket.keys()
     async with bucket.served(tmp_path / "source") as site:
         await until(lambda: "has taken over these backups" in site.server.leader_state.archiver.error)
         assert bucket.keys() == before
 
 
-async def test_rehearsals_name_the_backups_of_a_state_that_differs_from_the_log_until_they_are_deleted(
-    bucket: Bucket, tmp_path: Path
-) -> None:
+async def test_rehearsals_report_the_backups_of_a_diverged_state_until_they_are_deleted(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
-        sound = await back_up(site)
+        good_backup = await back_up(site)
         site.server.store.put(b"\xfe rot", b"x")
         await bucket.write(peer, 2)
-        lost = await back_up(site)
-        latest, earlier = (await rehearsed(bucket, site)).errors
+        bad_backup = await back_up(site)
+        latest, earlier = (await run_rehearsal(bucket, site)).errors
         assert "gives another result than in the cluster" in latest
-        assert lost in earlier
-        assert sound not in earlier
+        assert bad_backup in earlier
+        assert good_backup not in earlier
         site.server.store.delete(b"\xfe rot")
         await new_base(bucket, site)
-        assert (await rehearsed(bucket, site)).errors == [earlier]
+        assert (await run_rehearsal(bucket, site)).errors == [earlier]
         await ask(site, lambda client: client.delete_backup(next(bucket.archive.describe(bucket.earlier()[1:]))))
-        assert not (await rehearsed(bucket, site)).errors
+        assert not (await run_rehearsal(bucket, site)).errors
 
 
-async def rot(site: Harness, key: bytes) -> ops.Repair:
-    """Damage a value as a disk does, without a trace in the chain digest. Returns the repair."""
+async def corrupt_value(site: Harness, key: bytes) -> ops.Repair:
+    """Corrupt a value as a failing disk would, without changing the chain digest. Return the operation that repairs it."""
     store = site.server.store
-    sound = store.get(key)
+    original = store.get(key)
     store.put(key, b"rot")
     cast(list[bytes], store.writes).clear()
     await site.peer()  # logs an entry; otherwise the rollback of a failed one would undo the damage too
-    return ops.Repair((KeyChange(key, digest(b"rot"), sound),))
+    return ops.Repair((KeyChange(key, digest(b"rot"), original),))
 
 
 async def fail_on(peer: Peer, ino: int) -> None:
@@ -545,13 +547,13 @@ async def fail_on(peer: Peer, ino: int) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("met_by", ["an operation", "a repair"])
-async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
+async def test_the_archive_stays_restorable_after_corruption_that_its_base_lacks(
     bucket: Bucket, tmp_path: Path, met_by: str
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
         ino = ino_of(await (peer := await site.peer()).create(b"file"))
         await flush(site)
-        repair = await rot(site, keys.inode(ino))
+        repair = await corrupt_value(site, keys.inode(ino))
         if met_by == "a repair":
             assert not (await site.server.leader_state.writes.call(repair)).errno
         else:
@@ -561,19 +563,19 @@ async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
 
 @pytest.mark.full
 @pytest.mark.parametrize("met_by", ["a lock", "the end of a session"])
-async def test_only_further_damage_in_quarantine_begins_another_timeline(bucket: Bucket, tmp_path: Path, met_by: str) -> None:
+async def test_in_quarantine_only_new_damage_begins_another_timeline(bucket: Bucket, tmp_path: Path, met_by: str) -> None:
     async with bucket.served(tmp_path / "data") as site:
         ino = ino_of(await (peer := await site.peer()).create(b"file"))
         lock = pb.SetLock(ino=ino_of(await peer.create(b"locked")), kind=ops.LOCK_FLOCK, owner=1, type=1)
         assert not (await peer.change(set_lock=lock)).errno
-        await rot(site, keys.inode(ino))
+        await corrupt_value(site, keys.inode(ino))
         await fail_on(peer, ino)
         assert (await peer.create(b"refused")).errno == errno.EROFS
         await flush(site)
         assert (await peer.create(b"refused")).errno == errno.EROFS
         await flush(site)
         assert len(bucket.archive.timelines(1)) == 2
-        await rot(site, keys.locks(lock.ino, ops.LOCK_FLOCK))
+        await corrupt_value(site, keys.locks(lock.ino, ops.LOCK_FLOCK))
         if met_by == "a lock":
             for _ in range(3):  # only the first failure is new
                 assert (await peer.change(set_lock=lock)).errno == errno.EIO
@@ -598,7 +600,7 @@ async def test_damage_ends_the_timeline_also_after_a_restart(
     async with bucket.served(tmp_path / "data") as site:
         ino = ino_of(await (peer := await site.peer()).create(b"file"))
         await flush(site)
-        repair = await rot(site, keys.inode(ino))
+        repair = await corrupt_value(site, keys.inode(ino))
         if met_by == "an operation":
             outage.part = "/timelines/"
             await fail_on(peer, ino)
@@ -624,7 +626,7 @@ async def test_damage_ends_the_timeline_also_after_a_failover(
         await until(lambda: stores[0].index_applied == stores[1].index_applied)
         stores[1].put(keys.inode(ino), b"rot")
         cast(list[bytes], stores[1].writes).clear()
-        await rot(nodes["n1"], keys.inode(ino))
+        await corrupt_value(nodes["n1"], keys.inode(ino))
         await fail_on(peer, ino)
         nodes.log.lead("n2")
         await until(lambda: nodes.leader_state("n2") and not nodes.leader_state("n1"))
@@ -636,7 +638,7 @@ async def test_damage_ends_the_timeline_also_after_a_failover(
 async def test_an_upload_in_progress_stops_before_the_damage(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the next leader would find nothing wrong behind the end of the timeline, and continue it."""
+    """If it went further, the next leader would find no damage after the end of the timeline, and would continue it."""
     outage, read, reading, failed = Outage(monkeypatch), Changelog.read, asyncio.Event(), asyncio.Event()
 
     async def slow(changelog: Changelog, *point: Any) -> Any:
@@ -649,15 +651,15 @@ async def test_an_upload_in_progress_stops_before_the_damage(
         await flush(site)
         outage.part = "/timelines/"
         monkeypatch.setattr(Changelog, "read", slow)
-        await rot(site, keys.inode(ino))
+        await corrupt_value(site, keys.inode(ino))
         await reading.wait()
         await fail_on(peer, ino)
         failed.set()
-        await outage.lasts(1)
+        await outage.wait_for_failures(1)
         await bucket.state()
 
 
-async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interruption(
+async def test_an_interrupted_restore_from_a_moved_bucket_can_be_repeated(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path / "lost", volume=False) as site:
@@ -670,25 +672,28 @@ async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interrup
         with pytest.raises(ZeroDivisionError):
             await moved.restore(data)
     assert (data / node_directory.UNFINISHED_NAME).exists()
-    done = await moved.restore(data)
-    assert (done.problems, done.remarks) == ([], [f"volume vol uses {moved.store.url} now, in place of {bucket.store.url}"])
+    outcome = await moved.restore(data)
+    assert (outcome.problems, outcome.remarks) == (
+        [],
+        [f"volume vol uses {moved.store.url} now, in place of {bucket.store.url}"],
+    )
     async with moved.served(data) as site:
         await moved.write(await site.peer(), 2)
-        found = await rehearsed(moved, site)
-        assert (found.errors, found.warnings, found.objects, bucket.path.exists()) == ([], [], 2, False)
+        rehearsal = await run_rehearsal(moved, site)
+        assert (rehearsal.errors, rehearsal.warnings, rehearsal.objects, bucket.path.exists()) == ([], [], 2, False)
     with pytest.raises(ClientError, match="not empty"):
         await moved.restore(data)
 
 
 @pytest.mark.full
-async def test_a_group_without_a_backup_is_left_out_only_if_forced(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_omits_a_raft_group_without_a_backup_only_if_forced(bucket: Bucket, tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as nodes:
         for group, name in enumerate(("kept", "lost"), 1):
             await nodes.create(name, group, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
-        await nodes.admin(lambda client: [one.flush_backups() for one in client.each_group().values()])
+        await nodes.admin(lambda client: [group_client.flush_backups() for group_client in client.each_group().values()])
     shutil.rmtree(bucket.file("bases/2"))
     with pytest.raises(ClientError, match="Raft group 2 has no backup, so these volumes are lost: lost"):
         await bucket.restore(tmp_path / "data")
-    done = await bucket.restore(tmp_path / "data", force=True)
-    assert (done.volumes, list(done.wall_ns), "Raft group 2 has no backup" in done.problems[0]) == (1, [1], True)
+    outcome = await bucket.restore(tmp_path / "data", force=True)
+    assert (outcome.volumes, list(outcome.wall_ns), "Raft group 2 has no backup" in outcome.problems[0]) == (1, [1], True)

@@ -1,4 +1,7 @@
-"""The leader notices what the store has lost, says so in its status, and repairs it. The servers are in this process."""
+"""The leader's audit detects lost archive objects, reports them in its status, and repairs the archive.
+
+The servers run in this process.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-async def test_a_loss_is_reported_until_a_new_base_has_repaired_it(
+async def test_a_lost_archive_object_is_reported_until_a_new_base_is_written(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -73,7 +76,7 @@ async def test_a_loss_is_reported_until_a_new_base_has_repaired_it(
         assert (bucket.archive.exists(), [backup.name for backup in source.backups(bucket.archive)]) == (True, ["latest"])
 
 
-async def test_audits_run_by_themselves_and_raise_no_false_alarm(
+async def test_audits_run_periodically_and_raise_no_false_alarm(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "INTERVAL_S", 0.01)
@@ -105,12 +108,12 @@ async def test_an_idle_cluster_reports_a_store_that_it_cannot_check(
 
 @pytest.mark.full
 @pytest.mark.parametrize("comes_back", [False, True])
-async def test_the_earlier_backups_of_an_emptied_bucket_are_reported_and_keep_their_data(
+async def test_backups_lost_from_the_bucket_are_reported_and_their_data_is_kept(
     bucket: Bucket, tmp_path: Path, comes_back: bool
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
         name = await fill(bucket, site, 1)
-        await site.peer()  # or the new base would have the state of that backup
+        await site.peer()  # logs an entry, so that the new base differs from that backup
         await flush(site)
         (bucket.path / "_backups").rename(tmp_path / "versions")
         await site.server.leader_state.audits.audit()
@@ -127,7 +130,7 @@ async def test_the_earlier_backups_of_an_emptied_bucket_are_reported_and_keep_th
         assert ((await status(site)).error, await bucket.files_of_backups()) == ("", [{1}] * (1 + comes_back))
 
 
-async def test_a_replaced_cluster_repairs_nothing(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_replaced_cluster_does_not_repair_the_archive(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await fill(bucket, site, 1)
         replace_cluster(bucket)
@@ -139,7 +142,9 @@ async def test_a_replaced_cluster_repairs_nothing(bucket: Bucket, tmp_path: Path
 
 
 @pytest.mark.parametrize("rival", ["leader", "disk clone"])
-async def test_what_a_rival_has_deleted_stays_deleted(bucket: Bucket, tmp_path: Path, rival: str) -> None:
+async def test_an_audit_does_not_recreate_objects_that_a_successor_has_deleted(
+    bucket: Bucket, tmp_path: Path, rival: str
+) -> None:
     """A server that wakes from a freeze can audit before it learns of its successor."""
     async with bucket.served(tmp_path / "data") as site:
         await fill(bucket, site, 1)
@@ -157,7 +162,7 @@ async def test_what_a_rival_has_deleted_stays_deleted(bucket: Bucket, tmp_path: 
 
 @pytest.mark.full
 @pytest.mark.parametrize("damage", [Path.unlink, flip])
-async def test_a_repair_keeps_the_base_that_stands_in_for_the_damaged_one(
+async def test_a_repair_keeps_the_older_base_that_a_backup_falls_back_to(
     bucket: Bucket, tmp_path: Path, damage: Callable[[Path], None]
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -165,7 +170,7 @@ async def test_a_repair_keeps_the_base_that_stands_in_for_the_damaged_one(
         await site.peer()
         await leader.archiver.replace_base(DEADLINE_S)
         await fill(bucket, site, 1)
-        await site.peer()  # or the new base would have the state of that backup
+        await site.peer()  # logs an entry, so that the new base differs from that backup
         damage(bucket.file(f"parts/{bucket.archive.bases()[-1].path}/0"))
         await leader.audits.audit()
         await asyncio.to_thread(prune, await leader.archiver.flush(), [])
@@ -177,10 +182,10 @@ async def test_a_repair_keeps_the_base_that_stands_in_for_the_damaged_one(
 
 
 @pytest.mark.full
-async def test_a_new_leader_knows_of_damage_that_no_listing_shows(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_new_leader_reports_corruption_that_an_earlier_audit_found(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         name = await fill(bucket, site, 1)
-        await site.peer()  # or the new base would have the state of that backup
+        await site.peer()  # logs an entry, so that the new base differs from that backup
         flip(part := bucket.file("parts/1/*/*/0"))
         await site.server.leader_state.audits.audit()
     async with bucket.served(tmp_path / "data") as site:
@@ -195,8 +200,8 @@ async def test_a_new_leader_knows_of_damage_that_no_listing_shows(bucket: Bucket
         assert not (await status(site)).error
 
 
-def test_a_repair_counts_after_the_clock_has_gone_back() -> None:
-    """The new base of an idle cluster then sorts before the damaged one, and each audit would write another."""
+def test_an_audit_accepts_a_new_base_written_after_the_clock_went_back() -> None:
+    """In an idle cluster the new base then sorts before the damaged one. If it were ignored, each audit would write another."""
     archive = Archive(store := MemoryStore(), "a" * 16, KEY)
     timeline = archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline())
     old, new = (archive.add_base(1, timeline, 5, changelog_pb2.ArchivedBase(created_ns=ns), [b"state"]) for ns in (2, 1))
@@ -206,7 +211,9 @@ def test_a_repair_counts_after_the_clock_has_gone_back() -> None:
 
 
 class PagedStore(MemoryStore):
-    """Counts the pages of listings. They have 10 names instead of 1,000, so that a hundredth of the log will do."""
+    """A store that counts listing pages. A page has 10 names instead of 1,000, so the test needs only a hundredth
+    of the log.
+    """
 
     pages = 0
 
@@ -214,9 +221,9 @@ class PagedStore(MemoryStore):
         return self.list_after(prefix, "")
 
     def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
-        listed = [*super().list(prefix)]
+        objects = [*super().list(prefix)]
         self.pages += 1
-        for count, info in enumerate(listed[bisect.bisect(listed, after, key=lambda info: info.key) :], 1):
+        for count, info in enumerate(objects[bisect.bisect(objects, after, key=lambda info: info.key) :], 1):
             self.pages += "/log/" in prefix and count % 10 == 0
             yield info
 
@@ -224,7 +231,7 @@ class PagedStore(MemoryStore):
 @pytest.mark.full
 @pytest.mark.parametrize("days", [1, 7])
 def test_the_requests_of_an_audit_do_not_grow_with_the_age_of_the_archive(days: int) -> None:
-    """With an upload every 3 s, and 24 earlier backups, of which the oldest keeps the whole log."""
+    """Models an upload every 3 s and 24 earlier backups, the oldest of which keeps the whole log."""
     archive, backups, end = Archive(store := PagedStore(), "a" * 16, KEY), [], days * 288
     timeline = archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline())
     for index in range(end):

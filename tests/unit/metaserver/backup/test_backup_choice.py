@@ -1,4 +1,4 @@
-"""Which archive, base and slices the names in a store lead to, also if some are forged, lost or pruned."""
+"""How an archive, a base and the slices to keep are selected, even if names in the store are forged, lost or pruned."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ ONE, OTHER = "a" * 16, "b" * 16
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Archive:
-    made = Archive(LocalDir(tmp_path / "store"), ONE, KEY)
-    made.create()
-    return made
+    new_archive = Archive(LocalDir(tmp_path / "store"), ONE, KEY)
+    new_archive.create()
+    return new_archive
 
 
 def at(second: int) -> int:
     return second * 10**9
 
 
-def begin(archive: Archive, cluster: str, second: int) -> str:
+def begin_timeline(archive: Archive, cluster: str, second: int) -> str:
     return archive.add_timeline(1, cluster, changelog_pb2.ArchivedTimeline(created_ns=at(second)))
 
 
@@ -57,48 +57,48 @@ def base_at(archive: Archive, until_ns: int) -> Base:
 
 
 def fill(archive: Archive, cluster: str = "cluster") -> None:
-    """One object of each kind."""
-    base = add_base(archive, begin(archive, cluster, 1), 1)
+    """Add one object of each kind to the archive."""
+    base = add_base(archive, begin_timeline(archive, cluster, 1), 1)
     archive.add_segment(base, 1, changelog_pb2.ArchivedSegment(batches=[{"last": 5}]))
     for entry in (Latest("ab", 1, "0" * 8), Earlier("ab", "20260101T000000Z", 1, 1, base.timeline, 3, 1)):
         archive.add(entry, admin_pb2.Backup())
 
 
-def listed(archive: Archive) -> list[object]:
-    return [archive.timelines(1), archive.bases(), [one[:3] for one in archive.segments(1)], archive.volumes()]
+def listing_of(archive: Archive) -> list[object]:
+    return [archive.timelines(1), archive.bases(), [segment[:3] for segment in archive.segments(1)], archive.volumes()]
 
 
 def copy(archive: Archive, key: str, to: str) -> None:
     archive.store.put(to, [bytes(archive.store.get(key))])
 
 
-def test_names_that_are_forged_changed_or_taken_from_another_archive_are_not_listed(archive: Archive) -> None:
+def test_forged_renamed_and_foreign_archive_objects_are_not_listed(archive: Archive) -> None:
     fill(archive)
-    before, store = listed(archive), archive.store
-    for key in [one.key for one in store.list(f"_backups/{ONE}/")]:
+    before, store = listing_of(archive), archive.store
+    for key in [info.key for info in store.list(f"_backups/{ONE}/")]:
         changed = key.replace("/000001-", "/000002-").replace("Z_1_", "Z_2_").replace("latest_1", "latest_2")
         for name in (changed, changed.partition(".")[0]):
             copy(archive, key, name)
     fill(Archive(store, ONE, bytes(32)), "forger")
     fill(Archive(store, OTHER, KEY), "sibling")
-    for key in [one.key for one in store.list(f"_backups/{OTHER}/")]:
+    for key in [info.key for info in store.list(f"_backups/{OTHER}/")]:
         copy(archive, key, key.replace(OTHER, ONE))
-    assert listed(archive) == before
+    assert listing_of(archive) == before
 
 
-def test_an_end_marker_counts_only_for_its_timeline_and_cannot_be_forged_or_renamed(archive: Archive) -> None:
-    first = begin(archive, "old", 1)
+def test_an_end_marker_applies_only_to_its_timeline_and_cannot_be_forged(archive: Archive) -> None:
+    first = begin_timeline(archive, "old", 1)
     assert (archive.end("old", "turned off"), archive.ending()) == (True, "turned off")
-    second = begin(archive, "new", 2)
+    second = begin_timeline(archive, "new", 2)
     assert (archive.end("old", "turned off again"), archive.ending()) == (False, "")
     copy(archive, f"_backups/{ONE}/ended/{first}", f"_backups/{ONE}/ended/{second}")
     assert archive.ending() == ""
     forger = Archive(archive.store, ONE, bytes(32))
-    assert [begin(forger, cluster, 1) for cluster in ("old", "new")] == [first, second]
+    assert [begin_timeline(forger, cluster, 1) for cluster in ("old", "new")] == [first, second]
     assert (forger.end("new", "forged"), archive.ending()) == (True, "")
 
 
-def test_a_base_does_not_start_over_after_a_passing_failure(archive: Archive, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_base_upload_retries_a_part_after_a_transient_failure(archive: Archive, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.backup.archive._PART_RETRIES_S", (0, 0))
     put, failures = LocalDir.put, [True, True]
 
@@ -108,7 +108,7 @@ def test_a_base_does_not_start_over_after_a_passing_failure(archive: Archive, mo
         put(store, key, parts)
 
     monkeypatch.setattr(LocalDir, "put", flaky)
-    base = add_base(archive, begin(archive, "cluster", 1), 1)
+    base = add_base(archive, begin_timeline(archive, "cluster", 1), 1)
     assert list(archive.chunks(base, archive.describe_base(base))) == [b"state"]
     failures.append(False)
     with pytest.raises(ObjectStoreError, match="slow down"):
@@ -123,50 +123,54 @@ def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path
     assert list(archives_in(archive.store)) == [ONE, OTHER], "a restore would choose the other one without asking"
     with pytest.raises(ClientError, match=f"(?s)choose one with --cluster.*{ONE}.*{OTHER}"):
         source.require_choice(archive.store.url, None)
-    with source.in_store(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as found:
-        assert listed(found.archive) == listed(archive)
+    with source.in_store(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as opened_archive:
+        assert listing_of(opened_archive.archive) == listing_of(archive)
 
 
-def test_a_wrong_key_is_named_and_not_taken_for_an_empty_archive(archive: Archive, tmp_path: Path) -> None:
+def test_a_wrong_recovery_key_is_reported_and_not_mistaken_for_an_empty_archive(archive: Archive, tmp_path: Path) -> None:
     fill(archive)
-    wrong, why = save_key(bytes(32), tmp_path / "key"), f"not have the recovery key {key_id(KEY)}"
+    wrong_key_file, message = save_key(bytes(32), tmp_path / "key"), f"not have the recovery key {key_id(KEY)}"
     with (
-        pytest.raises(KeyUnusable, match=why),
-        source.in_store(archive.store.url, "", wrong),
+        pytest.raises(KeyUnusable, match=message),
+        source.in_store(archive.store.url, "", wrong_key_file),
     ):
         pass
 
 
-def test_until_does_not_give_an_older_timeline_in_place_of_a_pruned_base(archive: Archive) -> None:
-    first = add_base(archive, begin(archive, "old", 10), 10)
-    kept = add_base(archive, begin(archive, "new", 20), 30)
-    begin(archive, "never started", 40)
-    assert [base_at(archive, at(second)) for second in (15, 35, 45)] == [first, kept, kept]
+def test_a_point_in_time_restore_fails_if_its_base_was_pruned(archive: Archive) -> None:
+    first = add_base(archive, begin_timeline(archive, "old", 10), 10)
+    later_base = add_base(archive, begin_timeline(archive, "new", 20), 30)
+    begin_timeline(archive, "never started", 40)
+    assert [base_at(archive, at(second)) for second in (15, 35, 45)] == [first, later_base, later_base]
     for second in (5, 25):
         with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
             base_at(archive, at(second))
 
 
-def test_until_does_not_give_an_older_timeline_in_place_of_one_that_was_pruned_whole(archive: Archive) -> None:
-    first, _, third = (add_base(archive, begin(archive, f"cluster {second}", second), second) for second in (10, 20, 30))
+def test_a_point_in_time_restore_fails_if_its_whole_timeline_was_pruned(archive: Archive) -> None:
+    first, _, third = (
+        add_base(archive, begin_timeline(archive, f"cluster {second}", second), second) for second in (10, 20, 30)
+    )
     archive.remove_bases(1, [first, third])
     with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
         base_at(archive, at(25))
 
 
-@pytest.mark.parametrize(("second", "wanted"), [(5, [10]), (25, [10, 30])], ids=["before all", "pruned"])
-def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Archive, second: int, wanted: list[int]) -> None:
-    add_base(archive, begin(archive, "old", 10), 10)
-    add_base(archive, add_base(archive, begin(archive, "new", 20), 30).timeline, 40)
+@pytest.mark.parametrize(("second", "expected"), [(5, [10]), (25, [10, 30])], ids=["before all", "pruned"])
+def test_a_restore_to_a_time_without_a_state_suggests_the_nearest_valid_times(
+    archive: Archive, second: int, expected: list[int]
+) -> None:
+    add_base(archive, begin_timeline(archive, "old", 10), 10)
+    add_base(archive, add_base(archive, begin_timeline(archive, "new", 20), 30).timeline, 40)
     with pytest.raises(ArchiveDamaged) as refusal:
         base_at(archive, at(second))
     advised = re.findall("--until '(.+?)'", str(refusal.value))
-    assert [base_at(archive, time_ns(one)).at for one in advised] == wanted
+    assert [base_at(archive, time_ns(time_text)).at for time_text in advised] == expected
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_missing", [True, False], ids=["gap", "damage"])
-async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
+async def test_the_time_suggested_by_a_failed_restore_recovers_all_intact_changes(
     bucket: Bucket, tmp_path: Path, is_missing: bool
 ) -> None:
     def replayed(until_ns: int) -> set[int]:
@@ -181,7 +185,7 @@ async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
             await flush(site)
             ends.append(site.server.store.index_applied)
             await let_pass_async(0.003, "an advised time counts milliseconds")
-    broken = next(one.stored.key for one in bucket.archive.segments(1) if one.last > ends[0])
+    broken = next(segment.stored.key for segment in bucket.archive.segments(1) if segment.last > ends[0])
     bucket.store.put(broken, [b"rot"])
     bucket.store.delete([broken] * is_missing)
     with pytest.raises(ArchiveDamaged, match="has a gap" if is_missing else "is damaged") as refusal:
@@ -192,15 +196,15 @@ async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
         await asyncio.to_thread(replayed, time.time_ns())
 
 
-def test_slices_that_came_with_a_dump_are_kept_while_a_backup_of_another_timeline_is_listed() -> None:
+def test_slices_from_a_dump_are_kept_while_another_timelines_backup_is_listed() -> None:
     adopted = 1 << ORIGIN_SHIFT | 500
-    assert [is_kept(one, 10) for one in (9, 10, adopted)] == [True, False, True]
-    assert [is_kept(one, 0) for one in (9, adopted)] == [False, False]
+    assert [is_kept(number, 10) for number in (9, 10, adopted)] == [True, False, True]
+    assert [is_kept(number, 0) for number in (9, adopted)] == [False, False]
     needed = Needed(SliceSet(), SliceSet([adopted]), [], 100, origin=1)
     assert [needed._replace(kept_below=below).kind(500) for below in (0, 10)] == [ObjectKind.QUEUED, ObjectKind.LIVE]
 
 
-def test_two_raft_groups_together_keep_what_either_keeps_for_backups() -> None:
-    one, other = (Needed(SliceSet(), SliceSet(), [], 100, kept_below=below) for below in (0, 10))
-    for both in (one.joined(other), other.joined(one)):
-        assert [both.kind(9), both.kind(10)] == [ObjectKind.LIVE, ObjectKind.LEAKED]
+def test_a_slice_is_kept_if_the_backups_of_either_raft_group_need_it() -> None:
+    first, second = (Needed(SliceSet(), SliceSet(), [], 100, kept_below=below) for below in (0, 10))
+    for combined in (first.joined(second), second.joined(first)):
+        assert [combined.kind(9), combined.kind(10)] == [ObjectKind.LIVE, ObjectKind.LEAKED]

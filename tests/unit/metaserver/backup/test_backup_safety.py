@@ -1,5 +1,4 @@
-"""Neither an intruder in the store, nor a replaced cluster, nor a failure halfway may cost a backup. The servers are in this
-process."""
+"""No backup is lost to an intruder in the store, a replaced cluster or a partial failure. The servers run in this process."""
 
 from __future__ import annotations
 
@@ -59,28 +58,28 @@ REPLACED = "has taken over these backups|somebody else has changed the backups"
 
 
 def archiver(site: Harness) -> Archiver:
-    found: Archiver = site.server.leader_state.archiver
-    return found
+    leader_archiver: Archiver = site.server.leader_state.archiver
+    return leader_archiver
 
 
 def data(bucket: Bucket) -> list[str]:
-    return [one.key for one in bucket.store.list("vol/")]
+    return [info.key for info in bucket.store.list("vol/")]
 
 
-async def a_round(site: Harness, monkeypatch: pytest.MonkeyPatch, kind: str = "_round") -> None:
-    """Wait until the leader has looked at all volumes once more."""
-    leader, begun = site.server.leader_state.volume_backups, list[object]()
+async def wait_for_round(site: Harness, monkeypatch: pytest.MonkeyPatch, kind: str = "_round") -> None:
+    """Wait until the leader has completed another backup round over all volumes."""
+    leader, started_rounds = site.server.leader_state.volume_backups, list[object]()
     real = getattr(leader, kind)
     with monkeypatch.context() as patch:
-        patch.setattr(leader, kind, lambda volumes: begun.append(volumes) or real(volumes))
-        await until(lambda: len(begun) > 1, "a whole round")
+        patch.setattr(leader, kind, lambda volumes: started_rounds.append(volumes) or real(volumes))
+        await until(lambda: len(started_rounds) > 1, "a whole round")
 
 
 async def new_base(site: Harness) -> None:
     timeline = archiver(site).timeline
     assert timeline is not None
     before = timeline.base
-    assert not (await site.server.leader_state.writes.call(ops.Reap((), 1))).errno  # so that it has another index
+    assert not (await site.server.leader_state.writes.call(ops.Reap((), 1))).errno  # gives the new base a different index
     archiver(site).want_base()
     await until(lambda: timeline.base != before, "a new base")
 
@@ -96,7 +95,7 @@ async def has_key(archive: Archive, key: bytes) -> bool:
     return await asyncio.to_thread(replayed)
 
 
-# --- somebody who has only the store's keys ---
+# --- an intruder who has only the store's keys ---
 
 
 @pytest.mark.full
@@ -112,7 +111,7 @@ async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucke
         forger.add(real._replace(number=number), next(archive.describe([real])))
     async with bucket.served(tmp_path / "data") as site:
         second = await fill(bucket, site, 2)
-        assert [one.name for one in bucket.earlier()] == snapshots(site) == [first, second]
+        assert [backup.name for backup in bucket.earlier()] == snapshots(site) == [first, second]
         assert later not in archive.timelines(1)
         await bucket.has_all(site)
 
@@ -121,9 +120,7 @@ async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucke
 
 
 @pytest.mark.full
-async def test_a_replaced_cluster_that_turns_its_backups_off_and_destroys_its_volume_harms_nothing(
-    bucket: Bucket, tmp_path: Path
-) -> None:
+async def test_a_replaced_cluster_cannot_end_its_successors_backups_or_delete_its_data(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "old") as old:
         await fill(bucket, old, 1)
         await bucket.restore(tmp_path / "new", force=True)
@@ -151,18 +148,18 @@ async def test_a_cluster_that_has_not_noticed_its_replacement_removes_no_backup(
         with pytest.raises(ClientError, match=REPLACED):
             await ask(site, lambda client: client.delete_backup(next(bucket.archive.describe(before[1]))))
         await ask(site, lambda client: client.set_volume("vol", json.dumps({"backup_count": 1})))
-        await a_round(site, monkeypatch)
+        await wait_for_round(site, monkeypatch)
         assert (bucket.archive.volumes(), len(snapshots(site))) == (before, 2)
 
 
-async def test_a_cluster_that_has_not_noticed_its_replacement_lists_no_backup(bucket: Bucket, tmp_path: Path) -> None:
-    """The successor would not keep its base, and would expire one of its own for it."""
+async def test_a_cluster_that_has_not_noticed_its_replacement_adds_no_backup(bucket: Bucket, tmp_path: Path) -> None:
+    """The successor would not keep the base of such a backup, and would expire one of its own backups to make room."""
     async with bucket.served(tmp_path / "data") as site:
         first = await fill(bucket, site, 1)
         replace_cluster(bucket)
         with pytest.raises(ClientError, match=REPLACED):
             await back_up(site)
-        assert [one.name for one in bucket.earlier()] == [first]
+        assert [backup.name for backup in bucket.earlier()] == [first]
 
 
 async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +172,7 @@ async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path:
 
 
 @pytest.mark.full
-async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_timeline(
+async def test_a_server_and_its_disk_clone_do_not_keep_writing_the_same_timeline(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def upload_nothing(*_: object) -> None:
@@ -198,7 +195,7 @@ async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_tim
 
 
 @pytest.mark.full
-async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_one(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_second_restore_takes_over_the_archive_from_one_that_never_started(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
     for name in ("first", "second"):
@@ -220,11 +217,11 @@ async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_pr
     async with bucket.served(tmp_path / "source") as site:
         await fill(bucket, site, 1)
         copied(site, tmp_path / "mirror")
-        then_ns = time.time_ns()
+        restore_point_ns = time.time_ns()
     async with bucket.served(tmp_path / "mirror") as site:
         await promote(site, force=True)
         await flush(site)
-    await bucket.restore(tmp_path / "restored", until_ns=then_ns)
+    await bucket.restore(tmp_path / "restored", until_ns=restore_point_ns)
     async with bucket.served(tmp_path / "mirror") as site:
         with pytest.raises(ClientError, match=REPLACED):
             await flush(site)
@@ -242,14 +239,14 @@ async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Pat
         after = timeline.end.index
         ahead = changelog_pb2.ArchivedSegment(digest=b"its successor's", batches=[{"last": after + 100}])
         bucket.archive.add_segment(timeline.base, after, ahead)
-        Fault(monkeypatch, "put", "/log/")  # after a failure, it reads its position again
+        Fault(monkeypatch, "put", "/log/")  # after a failure, the archiver reads its position again
         monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)  # noqa: SLF001
         await peer.create(b"file-2")
         await until(lambda: "another node leads" in archiver(site).error or len(bucket.archive.timelines(1)) > 1)
         assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
 
 
-async def test_an_end_marker_does_not_let_the_archive_of_a_running_cluster_be_deleted(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_running_clusters_archive_cannot_be_deleted_despite_an_end_marker(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         assert bucket.archive.end(site.server.cluster_id, "a copy of its data directory has turned the backups off")
         with pytest.raises(ClientError, match="may still write these backups"):
@@ -259,26 +256,26 @@ async def test_an_end_marker_does_not_let_the_archive_of_a_running_cluster_be_de
 # --- the snapshots of backups ---
 
 
-async def test_a_snapshot_that_the_store_does_not_list_is_no_backup_and_is_deleted(bucket: Bucket, tmp_path: Path) -> None:
+async def test_an_unlisted_backup_snapshot_is_ignored_and_then_deleted(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         first, leader = await fill(bucket, site, 1), site.server.leader_state.volume_backups
         [volume] = reads.volumes(site.server.store)
         since_s = (await ask(site, lambda client: client.status())).backup.since_s
         await until(lambda: time.time() > since_s + 1, "a second in which no former archive can have made a backup")
-        listed = leader.newest(volume)
-        # What a leader leaves that ends before it has listed a backup.
+        newest_backup = leader.newest(volume)
+        # A leader leaves such a snapshot behind if it stops before it has listed the backup.
         create = ops.CreateSnapshot(volume.root, b"backup-29990101T000000Z_2", ops.ROOT, b"/", catalog.Scope.BACKUP)
-        async with leader._working:  # noqa: SLF001 - no round may delete it yet
+        async with leader._lock:  # noqa: SLF001 - no round may delete it yet
             assert not (await site.server.leader_state.writes.call(create)).errno
-            assert (len(snapshots(site)), leader.newest(volume)) == (2, listed)
+            assert (len(snapshots(site)), leader.newest(volume)) == (2, newest_backup)
         await until(lambda: len(snapshots(site)) < 2, "the snapshot to be deleted")
-        assert [one.name for one in bucket.earlier()] == snapshots(site) == [first]
+        assert [backup.name for backup in bucket.earlier()] == snapshots(site) == [first]
 
 
 async def test_a_backup_is_listed_later_if_the_store_refuses_at_first(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its base stays meanwhile."""
+    """The backup's base must not be pruned in the meantime."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         fault = Fault(monkeypatch, "put", "Z_1_")
@@ -295,20 +292,20 @@ async def test_a_backup_is_listed_later_if_the_store_refuses_at_first(
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_off", [True, False], ids=["off", "another archive"])
-async def test_the_snapshots_of_a_former_archive_stay_as_long_as_its_backups_were_meant_to(
+async def test_the_snapshots_of_a_former_archive_are_kept_for_their_retention_period(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_off: bool
 ) -> None:
     other = Bucket(tmp_path / "other")
     async with bucket.served(tmp_path / "data") as site:
         former = await fill(bucket, site, 1)
         await ask(site, lambda client: client.set_backups("" if is_off else other.store.url, KEY))
-        listed = [] if is_off else [await fill(bucket, site, 2)]
-        await a_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
-        assert snapshots(site) == [former, *listed]
+        new_backups = [] if is_off else [await fill(bucket, site, 2)]
+        await wait_for_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
+        assert snapshots(site) == [former, *new_backups]
         monkeypatch.setattr(retention, "covered_s", lambda *_: 0)
         await until(lambda: former not in snapshots(site), "the snapshot to be deleted")
-        await a_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
-        assert snapshots(site) == listed
+        await wait_for_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
+        assert snapshots(site) == new_backups
 
 
 async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_destroyed(
@@ -329,7 +326,7 @@ async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_des
 # --- bases ---
 
 
-async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state_is_claimed(
+async def test_the_log_is_archived_but_not_reported_restorable_until_the_first_base(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
@@ -341,11 +338,11 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         await remove(peer, 1)
         await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
         index = site.server.store.index_applied
-        await until(lambda: any(one.last >= index for one in bucket.archive.segments(1)), "the log to reach the store")
+        await until(lambda: any(segment.last >= index for segment in bucket.archive.segments(1)), "the log to reach the store")
         status = await ask(site, lambda client: client.status())
         group = protection.of_status(status)
         assert group is not None
-        assert [one.server_loss_text for one in protection.of_volumes(group, ())] == ["perhaps everything"]
+        assert [volume.server_loss_text for volume in protection.of_volumes(group, ())] == ["perhaps everything"]
         assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
         slow.end()
         await bucket.has_all(site)
@@ -372,7 +369,7 @@ async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
 async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their records are never deleted, and their numbers have six digits."""
+    """Timeline records are never deleted and their numbers have only six digits, so retries must not use them up."""
     fault = Fault(monkeypatch, "put", "/parts/")
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
@@ -399,15 +396,15 @@ async def test_a_failed_pruning_is_reported_and_repeated_without_another_base(
         assert (len(before), bucket.archive.bases()) == (3, before[1:])
 
 
-async def test_a_rehearsal_reports_a_fatal_policy_and_only_damage_causes_a_new_base(
+async def test_a_rehearsal_reports_a_fatal_bucket_policy_but_only_damage_adds_a_base(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = SimpleNamespace(text="a rule deletes all objects", is_fatal=True, is_unknown=False)
     monkeypatch.setattr(policies, "check", lambda *_, **__: [expiry])
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
-        found, [first] = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent), bucket.archive.bases()
-        assert (found.errors, found.is_damaged) == ([expiry.text], False)
+        rehearsal, [first] = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent), bucket.archive.bases()
+        assert (rehearsal.errors, rehearsal.is_damaged) == ([expiry.text], False)
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, expiry.text, "", needs_base=False))
         assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])  # noqa: SLF001
         bucket.file(f"parts/{first.path}/0").unlink()
@@ -437,7 +434,7 @@ async def test_a_failed_rehearsal_is_repeated_sooner_but_not_at_once(
 
 
 @pytest.mark.full
-async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_leader_begins_a_new_timeline_if_the_archived_log_has_a_gap(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         for number in (1, 2):
             await fill(bucket, site, number)
@@ -448,7 +445,7 @@ async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path
 
 
 @pytest.mark.full
-async def test_the_loss_of_the_timelines_records_leads_no_restore_to_an_old_state(bucket: Bucket, tmp_path: Path) -> None:
+async def test_losing_the_timeline_records_does_not_make_a_restore_use_an_old_state(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
     await bucket.restore(tmp_path / "data")
@@ -489,7 +486,7 @@ async def test_a_new_recovery_key_does_not_get_into_the_former_archive(
     assert not await has_key(former, new_key)
 
 
-async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_names(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_keeps_the_data_of_another_archive_in_the_ownership_record(bucket: Bucket, tmp_path: Path) -> None:
     other = Bucket(tmp_path / "other")
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
@@ -497,7 +494,7 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         number = await bucket.write(await site.peer(), 2)
         await flush(site)
-    shutil.rmtree(bucket.file("ended"))  # as if that store had been away
+    shutil.rmtree(bucket.file("ended"))  # as if that store had been unreachable
     [problem] = (await bucket.restore(tmp_path / "data")).problems
     assert f"names the backups {other.archive.id}, and not these" in problem
     assert sharing.is_borrowed(bucket.store, "vol", other.archive.id)

@@ -1,4 +1,6 @@
-"""What old data costs in the trash and in earlier backups, and what the reports say. The server's clocks are simulated."""
+"""The space that old data uses in the trash and in earlier backups, and how it is reported. The server's clocks are
+simulated.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,7 @@ class Clock:
 
 
 class Job:
-    """A client of a volume with the defaults of `keelfs format`. Like a mount, it works off the delete queue."""
+    """A client of a volume with the defaults of `keelfs format`. Like a mount, it processes the delete queue."""
 
     def __init__(self, site: Harness, peer: Peer, bucket: Bucket, clock: Clock) -> None:
         self.site, self.peer, self.bucket, self.clock = site, peer, bucket, clock
@@ -94,14 +96,14 @@ class Job:
             else:
                 await self.change(unlink=pb.Unlink(parent=parent, name=name))
 
-    async def write(self, path: str, at: int = 0) -> None:
+    async def write(self, path: str, offset: int = 0) -> None:
         (parent, name), peer = self.place(path), self.peer
         ids = pb.AllocateIds(kind=ops.SLICE_IDS, count=1)
         created, allocated = await asyncio.gather(peer.create(name, parent), peer.change(allocate_ids=ids))
         ino, number = ino_of(created), allocated.first_id
         self._written[key := object_key("vol", number, 0, SIZE)] = path
         self.bucket.store.put(key, [bytes(block.object_bytes(SIZE))])
-        piece = pb.NewSlice(slice=number, size=SIZE, len=SIZE, pos=at)
+        piece = pb.NewSlice(slice=number, size=SIZE, len=SIZE, pos=offset)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno
         await peer.send(pb.ClientFrame(released=[ino]))
 
@@ -119,26 +121,31 @@ class Job:
         await until(self._delete_objects, "an empty delete queue")
 
     async def _delete_objects(self) -> bool:
-        if due := [one.slice for one in (await self.peer.read(take_deletes=pb.TakeDeletes())).pending_deletions]:
+        if due := [deletion.slice for deletion in (await self.peer.read(take_deletes=pb.TakeDeletes())).pending_deletions]:
             self.bucket.store.delete([object_key("vol", number, 0, SIZE) for number in due])
             assert not (await self.peer.change(finish_deletes=pb.FinishDeletes(slices=due))).errno
         return not list(reads.pending_deletions(self.state))
 
     def stored(self) -> list[str]:
-        return sorted(self._written[one.key] for one in self.bucket.store.list("vol/chunks/"))
+        return sorted(self._written[info.key] for info in self.bucket.store.list("vol/chunks/"))
 
     async def usage(self) -> Counter[str]:
-        """The parts that `keelfs usage --bucket` shows."""
+        """Return the bytes in each category that `keelfs usage --bucket` shows."""
         request = scan_pb2.ScanRequest(volume="vol", bucket=scan_pb2.GROUPING_USER)
         pieces = await ask(self.site, lambda client: list(client.scan(request)))
         return sum([Counter({cell.part: cell.bytes}) for piece in pieces for cell in piece.cells], Counter[str]())
 
     async def overheads(self) -> list[tuple[Any, ...]]:
-        """What the status says: the directory, and the copies that are live, in the trash and in snapshots."""
+        """Return the overheads in the status as (directory, live, in the trash, in snapshots), with sizes in units
+        of `SIZE`.
+        """
         await self.leader.overhead_survey.look()
         reply = await ask(self.site, lambda client: client.status())
         status.show_server(reply)
-        return [(it.path, it.live_bytes // SIZE, it.trash_bytes // SIZE, it.snapshot_bytes // SIZE) for it in reply.overheads]
+        return [
+            (entry.path, entry.live_bytes // SIZE, entry.trash_bytes // SIZE, entry.snapshot_bytes // SIZE)
+            for entry in reply.overheads
+        ]
 
 
 @pytest_asyncio.fixture
@@ -152,7 +159,7 @@ async def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         "background.overhead.OLD_BYTES_MIN": SIZE,
     }.items():
         monkeypatch.setattr(f"keelfs.metaserver.{name}", value)
-    for name in ("os.fsync", "os.fdatasync"):  # a month has tens of thousands
+    for name in ("os.fsync", "os.fdatasync"):  # a simulated month has tens of thousands of syncs
         monkeypatch.setattr(name, lambda _: None)
     async with serving(tmp_path / "data", volume=False) as site:
         await bucket.set_up(site, trash_days=1)
@@ -161,8 +168,8 @@ async def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-async def test_30_days_of_hourly_checkpoints_cost_what_the_guide_and_the_reports_say(job: Job) -> None:
-    jobs, most = ("removed", "overwritten", "excluded"), Counter[str]()
+async def test_30_days_of_hourly_checkpoints_use_the_documented_and_reported_space(job: Job) -> None:
+    jobs, peak_copies = ("removed", "overwritten", "excluded"), Counter[str]()
     await job.mkdir(*jobs)
     await job.set_flags("excluded", NODUMP)
     await job.do(ops.SetQuota(job.volume.id, ops.QUOTA_DIRECTORY, job.inode("excluded").ino, Limits(trash_bytes=1)))
@@ -171,19 +178,19 @@ async def test_30_days_of_hourly_checkpoints_cost_what_the_guide_and_the_reports
         if hour:
             await asyncio.gather(job.remove(f"removed/{hour - 1}"), job.remove(f"excluded/{hour - 1}"))
         # The peak is before the hour's expiries, but an excluded checkpoint is still in the delete queue then.
-        most |= Counter(path.split("/")[0] for path in job.stored() if path != f"excluded/{hour - 1}")
+        peak_copies |= Counter(path.split("/")[0] for path in job.stored() if path != f"excluded/{hour - 1}")
         await job.wait(1)
     documented = re.findall(r"^\|[^|]+\| (\d+) \|", GUIDE.read_text(), re.MULTILINE)
-    assert [most[name] for name in jobs] == list(map(int, documented))
+    assert [peak_copies[name] for name in jobs] == list(map(int, documented))
     usage = await job.usage()
-    assert usage.total() == sum(one.size for one in job.bucket.store.list("vol/chunks/"))
+    assert usage.total() == sum(info.size for info in job.bucket.store.list("vol/chunks/"))
     assert [usage[part] / SIZE for part in ("live", "trash", "backups")] == [3, 24, 6 + 23]
     assert await job.overheads() == [(b"/removed", 3, 24, 6 + 23)]
-    assert [one.bytes for one in job.bucket.archive.describe(job.bucket.earlier())] == [2 * SIZE] * 24
+    assert [description.bytes for description in job.bucket.archive.describe(job.bucket.earlier())] == [2 * SIZE] * 24
 
 
 @pytest.mark.parametrize("is_damaged", [False, pytest.param(True, marks=pytest.mark.full)])
-async def test_a_backup_keeps_and_restores_only_what_was_live(
+async def test_a_backup_keeps_and_restores_only_live_files(
     job: Job, is_damaged: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await job.mkdir("tree", "purged", "d", "d/excluded")
@@ -197,7 +204,9 @@ async def test_a_backup_keeps_and_restores_only_what_was_live(
     await job.remove("tree", "removed", "cloned", "put back")
     await job.do(ops.RemoveTree(job.root, b"purged", True, ROOT))
     name = await back_up(job.site)
-    assert [(one.files, one.bytes) for one in job.bucket.archive.describe(job.bucket.earlier())] == [(3, 3 * SIZE)]
+    assert [(description.files, description.bytes) for description in job.bucket.archive.describe(job.bucket.earlier())] == [
+        (3, 3 * SIZE)
+    ]
     parent, label = reads.getattr(job.state, put_back).parent, trash.label_of(job.root, put_back, b"put back")
     await job.change(rename=pb.Rename(parent=parent, name=label, parent2=job.root, name2=b"back"))
     await job.remove("live", "link", "clone", "back", "d")
@@ -207,8 +216,8 @@ async def test_a_backup_keeps_and_restores_only_what_was_live(
 
     if is_damaged:
         job.bucket.file(f"volumes/*/{name}_*").write_bytes(b"rot")
-    opened, url = source.OpenedArchive(job.bucket.archive, job.bucket.store.url), f"keel://{job.site.listen}/copy"
-    await asyncio.to_thread(backup._restore_volume, opened, "vol", name, 0, url, job.site.admin)  # noqa: SLF001
+    archive, url = source.OpenedArchive(job.bucket.archive, job.bucket.store.url), f"keel://{job.site.listen}/copy"
+    await asyncio.to_thread(backup._restore_volume, archive, "vol", name, 0, url, job.site.admin)  # noqa: SLF001
     assert "has no trash" in capsys.readouterr().err
     copy = walk(job.state, reads.getattr(job.state, reads.volume_by_name(job.state, "copy").root))
     assert {path: inode.nlink for path, inode in copy} == {
@@ -223,7 +232,7 @@ async def test_a_backup_keeps_and_restores_only_what_was_live(
 
 
 async def test_backups_keep_nothing_while_the_root_is_excluded(job: Job) -> None:
-    """Their restore was empty, but they kept the data."""
+    """Regression: such backups restored an empty volume, but still kept its data."""
     for name, flags in (("before", 0), ("excluded", NODUMP), ("after", 0)):
         await job.set_flags("", flags)
         await job.write(name)
@@ -250,7 +259,7 @@ async def test_the_status_names_the_directory_above_removed_checkpoints(job: Job
     assert "/jobs/run (32 KiB)" in capsys.readouterr().out
 
 
-async def test_a_growing_log_is_no_old_data(job: Job) -> None:
+async def test_a_growing_log_file_is_not_reported_as_overhead(job: Job) -> None:
     for line in range(8):
         await job.write("log", line * SIZE)
         await back_up(job.site)
@@ -270,7 +279,7 @@ async def test_a_log_with_many_extents_does_not_hide_old_checkpoints(job: Job, m
     assert await job.overheads() == [(b"/run", 6, 0, 1)]
 
 
-async def test_the_survey_reads_no_more_in_a_larger_volume(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_reads_of_the_overhead_survey_do_not_grow_with_the_volume(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overhead, "SAMPLE_MAX", 16)
     counts = []
     for name in range(20):
@@ -281,7 +290,7 @@ async def test_the_survey_reads_no_more_in_a_larger_volume(job: Job, monkeypatch
             await job.write(str(name))
             await job.remove(str(name))
         await (survey := overhead.OverheadSurvey(counting := Mock(wraps=job.state))).look()
-        assert [(it.trash_bytes, it.snapshot_bytes) for it in survey.overheads] == [(names.stop * SIZE,) * 2]
+        assert [(entry.trash_bytes, entry.snapshot_bytes) for entry in survey.overheads] == [(names.stop * SIZE,) * 2]
         counts.append(len(counting.mock_calls))
     assert counts[0] == counts[1]
 

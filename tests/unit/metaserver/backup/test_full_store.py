@@ -1,4 +1,4 @@
-"""A store that refuses every write can be emptied, and a restore says which data that has cost (invariant B2)."""
+"""Space can be freed in a store that refuses every write, and a restore reports the data lost that way (invariant B2)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, del
 
 @pytest.fixture
 def refused(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """There is no space for an object whose URL contains one of these texts."""
+    """A set of substrings. A put fails with `ObjectStoreFull` if the object's URL contains any of them."""
     texts, put = set[str](), LocalDir.put
 
     def put_unless_full(store: LocalDir, key: str, parts: Any) -> None:
@@ -40,13 +40,15 @@ def refused(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
 
 async def two_failed_uploads(site: Harness) -> None:
-    """Wait for an attempt that has begun after this call."""
+    """Wait for two failed uploads, so that at least one of them began after this call."""
     for _ in range(2):
         with pytest.raises(ClientError, match="quota"):
             await flush(site)
 
 
-async def test_deletions_go_on_and_the_backups_recover(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+async def test_deletions_continue_in_a_full_store_and_backups_recover_afterwards(
+    bucket: Bucket, tmp_path: Path, refused: set[str]
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         await back_up(site)
@@ -82,10 +84,10 @@ async def test_a_restore_names_the_files_whose_data_is_gone(
 
 @pytest.mark.full
 @pytest.mark.parametrize("has_changelog", [True, False])
-async def test_a_new_leader_deletes_backups_and_volumes(
+async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
     bucket: Bucket, tmp_path: Path, refused: set[str], has_changelog: bool
 ) -> None:
-    """Without its changelog, it would have to begin a timeline first."""
+    """Without its changelog, the leader would have to begin a new timeline first, which the full store refuses."""
     async with bucket.served(tmp_path / "data") as site:
         number = await bucket.write(peer := await site.peer(), 1)
         name = await back_up(site)
@@ -118,7 +120,7 @@ async def test_a_backup_that_could_not_be_listed_keeps_no_data(bucket: Bucket, t
 
 
 @pytest.mark.full
-async def test_another_store_loses_data_only_while_it_is_full_too(
+async def test_a_full_backup_store_holds_deletions_unless_the_data_store_is_full_too(
     bucket: Bucket, tmp_path: Path, refused: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.metaserver.leader.held_deletions.USUAL_LAG_S", 0)
@@ -146,7 +148,7 @@ async def test_another_store_loses_data_only_while_it_is_full_too(
 
 
 @pytest.mark.full
-async def test_a_restore_checks_the_data_even_if_the_archive_shows_no_trouble(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_checks_the_data_even_if_the_archive_is_intact(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await bucket.write(await site.peer(), 1)
         await flush(site)
@@ -170,7 +172,7 @@ async def test_a_restore_leaves_a_long_check_to_fsck(
 
 
 @pytest.mark.full
-async def test_a_restore_reports_a_check_that_expires_during_the_listing(
+async def test_a_restore_reports_a_data_check_that_times_out_during_the_listing(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with bucket.served(tmp_path / "lost") as site:
@@ -193,16 +195,19 @@ async def test_a_restore_reports_a_check_that_expires_during_the_listing(
 
 @pytest.mark.full
 async def test_a_restore_does_not_follow_references_to_other_buckets(bucket: Bucket, tmp_path: Path) -> None:
-    """That takes requests for each imported file, and credentials that the new machine may lack."""
+    """Following them would need requests for each imported file, and credentials that the new machine may lack."""
     async with bucket.served(tmp_path / "lost") as site:
         await flush(site)
-    with patch("keelfs.admin.fsck.references.followed", side_effect=AssertionError):
+    with patch("keelfs.admin.fsck.references.check_references", side_effect=AssertionError):
         assert not (await bucket.restore(tmp_path / "data")).problems
 
 
 @pytest.mark.full
 async def test_a_restore_does_not_name_an_intact_file_whose_old_version_is_gone(bucket: Bucket, tmp_path: Path) -> None:
-    """That is usual with --until, because backups have expired since. The user would remove the file."""
+    """Missing old versions are common with --until, because backups have expired since.
+
+    If the restore named the file, the user would remove it.
+    """
     async with bucket.served(tmp_path / "lost") as site:
         await bucket.write(peer := await site.peer(), 1)
         await back_up(site)
@@ -215,21 +220,23 @@ async def test_a_restore_does_not_name_an_intact_file_whose_old_version_is_gone(
 
 
 @pytest.mark.full
-async def test_a_mirror_that_copies_a_burst_is_not_reported(bucket: Bucket, tmp_path: Path) -> None:
-    """Or `gc --delete` would fail after each checkpoint of a job."""
+async def test_deletions_held_for_a_mirror_are_reported_only_after_a_long_lag(bucket: Bucket, tmp_path: Path) -> None:
+    """If a short lag were reported, `gc --delete` would fail after each checkpoint of a job."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         resources, leader = site.server.resources, site.server.leader_state
         await remove(peer, 1)
         deletion = await until(lambda: next(iter(reads.pending_deletions(resources.store)), None))
         await flush(site)
-        held = []
+        held_bytes = []
         for lag_s in (60, 3600):
             await leader.followed_by.report("a" * 32, "mirror:7420", 1, deletion.queued_ns)
             with patch.object(leader.held_deletions, "_resources", Mock(store=resources.store, clock=resources.clock)) as later:
                 later.time.steady_ns.return_value = deletion.queued_ns + lag_s * 10**9
-                held.append([data.bytes for data in await leader.held_deletions.of_volume(deletion.volume) if data.mirror])
-        assert held == [[], [5000]]
+                held_bytes.append(
+                    [data.bytes for data in await leader.held_deletions.of_volume(deletion.volume) if data.mirror]
+                )
+        assert held_bytes == [[], [5000]]
 
 
 def test_a_base_that_does_not_fit_leaves_no_parts(bucket: Bucket, refused: set[str]) -> None:

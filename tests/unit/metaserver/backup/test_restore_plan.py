@@ -29,11 +29,14 @@ State = tuple[str, int]  # a timeline and an index
 
 
 class History:
-    """Writes an archive as clusters would. `states`: the true state at each time. `times`: when each came about."""
+    """Writes a random archive as a series of clusters would.
+
+    `states` maps each time to the true state, and `times` maps each state to the time when it was first reached.
+    """
 
     def __init__(self, seed: int) -> None:
         self.archive = Archive(MemoryStore(), "a" * 16, KEY)
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.now_ns = self.index = 1
         self.states: dict[int, State] = {}
         self.times: dict[State, int] = {}
@@ -49,30 +52,30 @@ class History:
         return self.archive.add_timeline(1, str(self.now_ns), changelog_pb2.ArchivedTimeline(created_ns=self.now_ns + 1))
 
     def restore(self) -> None:
-        for _ in range(self.chance.choice([1, 1, 2])):  # the first of two never starts
+        for _ in range(self.rng.choice([1, 1, 2])):  # the first of two never starts
             self.timeline = self.begin_timeline()
-        self.index = self.chance.randint(1, self.index)
+        self.index = self.rng.randint(1, self.index)
         self.add_base()
         self.archive.set_writer(1, self.timeline, "leader")
 
     def add_base(self) -> None:
         self._tick()
-        about = changelog_pb2.ArchivedBase(created_ns=self.now_ns)
-        self.base: Base = self.archive.add_base(1, self.timeline, self.index, about, [b"state"])
+        description = changelog_pb2.ArchivedBase(created_ns=self.now_ns)
+        self.base: Base = self.archive.add_base(1, self.timeline, self.index, description, [b"state"])
 
     def change(self) -> None:
         after = self.index
-        for _ in range(self.chance.randint(1, 3)):
+        for _ in range(self.rng.randint(1, 3)):
             self.index += 1
             self._tick()
         self._upload(after, self.index)
 
     def fail_over(self) -> None:
-        """An upload of the old leader arrives late, and overlaps with its successor's."""
+        """Simulate a failover in which a late upload of the old leader overlaps with its successor's uploads."""
         after = self.index
         self.change()
         self.change()
-        self._upload(after, self.chance.randint(after + 1, self.index))
+        self._upload(after, self.rng.randint(after + 1, self.index))
 
     def _upload(self, after: int, last: int) -> None:
         self.archive.add_segment(self.base, after, changelog_pb2.ArchivedSegment(batches=[{"last": last}]))
@@ -81,11 +84,11 @@ class History:
         self.backups.append(Earlier("ab", "20260101T000000Z", self.now_ns, 1, self.timeline, self.index, 1))
 
     def prune(self) -> None:
-        self.backups = [backup for backup in self.backups if self.chance.random() < 0.7]
+        self.backups = [backup for backup in self.backups if self.rng.random() < 0.7]
         self.archive.remove_bases(1, retention.needed_bases(self.archive.bases(1), self.base, self.backups))
 
     def restored(self, target: RecoveryTarget) -> State | None:
-        """The state to which the plan leads; None if the restore would fail."""
+        """Return the state that a restore to `target` would produce, or None if it would fail."""
         with suppress(ArchiveDamaged):
             plan, _ = inventory.dry_run(self.archive, inventory.read_listing(self.archive, target, self.backups), target)
             timeline, index = plan.base.timeline, plan.base.at
@@ -118,23 +121,23 @@ def each_fault(store: ObjectStore) -> Iterator[tuple[str, bool]]:
         store.put(key, [intact])
 
 
-def test_each_object_of_a_generated_history(budget: Budget) -> None:
+def test_no_single_fault_in_a_generated_archive_restores_a_wrong_state(budget: Budget) -> None:
     for seed in budget.seeds():
         history = History(seed)
         steps = [history.change, history.fail_over, history.add_base, history.back_up, history.prune, history.restore]
-        for step in history.chance.choices(steps, k=10):
+        for step in history.rng.choices(steps, k=10):
             step()
-        if history.chance.random() < 0.3:
+        if history.rng.random() < 0.3:
             history.begin_timeline()
-        wanted = {RecoveryTarget(1, backup): (backup.timeline, backup.at) for backup in history.backups}
-        wanted[RecoveryTarget(1)] = history.timeline, history.index
-        assert {target: history.restored(target) for target in wanted} == wanted
-        for time_ns, state in history.chance.choices(list(history.states.items()), k=4):
-            wanted[target := RecoveryTarget(1, until_ns=time_ns)] = state
+        expected = {RecoveryTarget(1, backup): (backup.timeline, backup.at) for backup in history.backups}
+        expected[RecoveryTarget(1)] = history.timeline, history.index
+        assert {target: history.restored(target) for target in expected} == expected
+        for time_ns, state in history.rng.choices(list(history.states.items()), k=4):
+            expected[target := RecoveryTarget(1, until_ns=time_ns)] = state
             is_kept = any(base.timeline == state[0] and base.created_ns <= time_ns for base in history.archive.bases(1))
             assert history.restored(target) == (state if is_kept else None)
         for key, is_deleted in each_fault(history.archive.store):
-            for target, state in wanted.items():
+            for target, state in expected.items():
                 restored = history.restored(target)
                 if restored is not None and restored != state:
                     is_lost_end = is_deleted and f"/log/1/{state[0]}/" in key and not history.has_trace_of(state)
@@ -143,7 +146,7 @@ def test_each_object_of_a_generated_history(budget: Budget) -> None:
                     assert restored == state, f"{target} does not need {key}"
 
 
-def test_the_loss_of_an_idle_timelines_only_base_does_not_bring_back_the_one_before() -> None:
+def test_losing_an_idle_timelines_only_base_does_not_restore_an_older_timeline() -> None:
     history = History(1)
     history.restore()
     store = history.archive.store
@@ -152,7 +155,7 @@ def test_the_loss_of_an_idle_timelines_only_base_does_not_bring_back_the_one_bef
 
 
 @pytest.mark.full
-async def test_each_object_of_a_real_backup(bucket: Bucket, tmp_path: Path) -> None:
+async def test_no_single_fault_in_a_real_archive_restores_a_wrong_state(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await bucket.write(await site.peer(), 1)
         await back_up(site)
@@ -167,24 +170,26 @@ async def test_each_object_of_a_real_backup(bucket: Bucket, tmp_path: Path) -> N
         await back_up(site)
     archive, backups = bucket.archive, bucket.earlier()
     last = backups[-1].timeline, backups[-1].at
-    # Without what follows the last backup, every lost segment leaves a trace.
+    # Drop the log after the last backup, so that the loss of any remaining segment is detectable.
     bucket.store.delete([segment.stored.key for segment in archive.segments(1) if segment[:2] >= last])
-    wanted = {backup: await bucket.state(backup) for backup in (*backups, None)}
-    assert [files_in(state) for state in wanted.values()] == [{1}, {1, 2}, {1, 2, 3}, {1, 2, 3}]
+    expected = {backup: await bucket.state(backup) for backup in (*backups, None)}
+    assert [files_in(state) for state in expected.values()] == [{1}, {1, 2}, {1, 2, 3}, {1, 2, 3}]
     refusals: list[str] = []
     for key, is_deleted in each_fault(bucket.store):
-        refused = {}
-        for backup, state in wanted.items():
+        errors_by_backup = {}
+        for backup, state in expected.items():
             try:
                 assert await bucket.state(backup) == state, key
             except ArchiveDamaged as damage:
-                refused[backup.name if backup else "latest"] = str(damage)
-        for why in refused.values():
-            assert any(text in why for text in (key, "has a gap", "has no state")), key
-        if is_deleted or "/log/" not in key:  # a list does not read the log
-            assert [why.split()[1] for why in source.why_unusable(archive, source.backups(archive))] == list(refused), key
-        rehearsed = await asyncio.to_thread(rehearse, archive, 1, None, silent)
-        assert rehearsed.errors or not refused, key
-        assert ("description" in str(rehearsed.warnings)) == ("/volumes/" in key and not is_deleted), key
-        refusals += refused
-    assert len(set(refusals)) == len(wanted)
+                errors_by_backup[backup.name if backup else "latest"] = str(damage)
+        for reason in errors_by_backup.values():
+            assert any(text in reason for text in (key, "has a gap", "has no state")), key
+        if is_deleted or "/log/" not in key:  # listing the backups does not read the log
+            assert [reason.split()[1] for reason in source.why_unusable(archive, source.backups(archive))] == list(
+                errors_by_backup
+            ), key
+        rehearsal = await asyncio.to_thread(rehearse, archive, 1, None, silent)
+        assert rehearsal.errors or not errors_by_backup, key
+        assert ("description" in str(rehearsal.warnings)) == ("/volumes/" in key and not is_deleted), key
+        refusals += errors_by_backup
+    assert len(set(refusals)) == len(expected)

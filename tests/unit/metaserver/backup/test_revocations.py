@@ -1,4 +1,4 @@
-"""No restore or promotion undoes a revocation in silence. The servers are in this process."""
+"""No restore or promotion silently undoes a revocation. The servers run in this process."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.unit.metaserver.archived import Bucket, flush
 TOKEN = "team/" + "0" * 32
 
 
-def adding(name: str, **terms: Any) -> ops.AddGrant:
+def add_grant_op(name: str, **terms: Any) -> ops.AddGrant:
     return ops.AddGrant(grants.encode(Grant(name, Role.MOUNT, "vol", **terms)))
 
 
@@ -42,7 +42,7 @@ async def archive(site: Harness, *changes: ops.Op) -> int:
     return time.time_ns()
 
 
-async def test_a_revocation_names_the_copies_that_lack_it(
+async def test_a_revocation_warns_about_backups_and_mirrors_that_lack_it(
     tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def revoke(name: str, wait_s: float) -> str:
@@ -54,15 +54,15 @@ async def test_a_revocation_names_the_copies_that_lack_it(
         raise ObjectStoreError("the store is down", transient=True)
 
     async with bucket.served(tmp_path / "data") as site:
-        await archive(site, adding("eve"), adding("bob"))
+        await archive(site, add_grant_op("eve"), add_grant_op("bob"))
         copied(site, tmp_path / "mirror")
         async with serving(tmp_path / "mirror", volume=False) as mirror:
             await until(lambda: list(site.server.leader_state.followed_by.progress()))
             assert "warning" not in await revoke("bob", DEADLINE_S)
         monkeypatch.setattr(Archive, "add_segment", fail)
-        said = await revoke("eve", 0)
-        assert "not backed up yet" in said
-        assert f"the mirror at {mirror.admin} has not confirmed" in said
+        stderr = await revoke("eve", 0)
+        assert "not backed up yet" in stderr
+        assert f"the mirror at {mirror.admin} has not confirmed" in stderr
     assert "withdrawn after that time may be back" in (await bucket.restore(tmp_path / "new")).summary()[-1]
 
 
@@ -75,7 +75,7 @@ def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
     client.members.return_value.members = [node]
     client.grants = lambda name: Mock(grants_json=has_grant and name == grants.NODE + "n3" and not client.remove_member.called)
     client.missing_copies = lambda: Mock(backups=client.remove_member.called, mirrors=[])
-    monkeypatch.setattr(members, "asked", lambda *_: nullcontext(client))
+    monkeypatch.setattr(members, "cluster_client", lambda *_: nullcontext(client))
     monkeypatch.setattr(groups, "with_member", lambda *_: {})
     monkeypatch.setattr(revoking, "COPIED_S", 0)
     members.remove("n3")
@@ -83,14 +83,16 @@ def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
 
 
 @pytest.mark.parametrize("known_from", ["the log", "the log after damage", "a base"])
-async def test_an_earlier_state_keeps_later_revocations(tmp_path: Path, bucket: Bucket, known_from: str) -> None:
+async def test_a_restore_to_an_earlier_time_keeps_later_revocations(tmp_path: Path, bucket: Bucket, known_from: str) -> None:
     async with bucket.served(tmp_path / "data") as site:
-        until_ns = await archive(site, *map(adding, ("revoked", "narrowed", "back")), adding("widened", mode=Mode.READ_ONLY))
-        await archive(site, adding("widened"))
+        until_ns = await archive(
+            site, *map(add_grant_op, ("revoked", "narrowed", "back")), add_grant_op("widened", mode=Mode.READ_ONLY)
+        )
+        await archive(site, add_grant_op("widened"))
         first = len(bucket.archive.segments(1))
-        await archive(site, adding("intruder"))
+        await archive(site, add_grant_op("intruder"))
         await archive(site, ops.RevokeGrant("revoked"), ops.RevokeGrant("back"), ops.RevokeToken(TOKEN, 2**40, 0))
-        await archive(site, adding("narrowed", mode=Mode.READ_ONLY), adding("back"))
+        await archive(site, add_grant_op("narrowed", mode=Mode.READ_ONLY), add_grant_op("back"))
         if known_from == "a base":
             site.server.leader_state.archiver.want_base()
             await until(lambda: len(bucket.archive.bases()) == 2)
@@ -103,9 +105,9 @@ async def test_an_earlier_state_keeps_later_revocations(tmp_path: Path, bucket: 
         assert revoked_tokens.contains(site.server.store, TOKEN)
 
 
-async def test_a_restore_that_went_too_far_back_has_revoked_nothing(tmp_path: Path, bucket: Bucket) -> None:
+async def test_grants_missing_after_a_too_early_restore_do_not_count_as_revoked(tmp_path: Path, bucket: Bucket) -> None:
     async with bucket.served(tmp_path / "data") as site:
-        too_early_ns, until_ns = await archive(site, adding("eve")), await archive(site, adding("bob"))
+        too_early_ns, until_ns = await archive(site, add_grant_op("eve")), await archive(site, add_grant_op("bob"))
     await bucket.restore(tmp_path / "first", until_ns=too_early_ns)
     async with bucket.served(tmp_path / "first") as site:
         await flush(site)

@@ -1,4 +1,7 @@
-"""Clients under which the state goes back. They use the file handles of the Python API and the gateways."""
+"""Clients that keep running while the cluster's state is rolled back.
+
+They use the file handles of the Python API and the gateways.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +38,8 @@ async def connect(site: Harness, stack: AsyncExitStack) -> Client:
 
 
 async def open_file(client: Client, name: bytes, flags: int = os.O_RDWR) -> FileHandle:
-    attr, opened = await client.files.io.create(client.files.root, name, 0o644, 0, flags, ROOT)
-    return FileHandle(client.files, attr.ino, opened.fh)
+    attr, open_reply = await client.files.io.create(client.files.root, name, 0o644, 0, flags, ROOT)
+    return FileHandle(client.files, attr.ino, open_reply.fh)
 
 
 async def store(file: FileHandle, offset: int, data: bytes) -> None:
@@ -44,42 +47,44 @@ async def store(file: FileHandle, offset: int, data: bytes) -> None:
     await file.fsync()
 
 
-@pytest.mark.parametrize("way", ["restore", "promotion", pytest.param("old disk", marks=pytest.mark.full)])
-async def test_writers_get_errors_and_leave_no_zeros(tmp_path: Path, bucket: Bucket, way: str) -> None:
+@pytest.mark.parametrize("rollback", ["restore", "promotion", pytest.param("old disk", marks=pytest.mark.full)])
+async def test_after_a_rollback_writers_get_eio_and_leave_no_zero_filled_gaps(
+    tmp_path: Path, bucket: Bucket, rollback: str
+) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(old) as site:
-            writer, witness, remover, bystander = everybody = [await connect(site, clients) for _ in range(4)]
+            writer, witness, remover, bystander = all_clients = [await connect(site, clients) for _ in range(4)]
             table, log = await open_file(writer, b"table"), await open_file(writer, b"log", os.O_RDWR | os.O_APPEND)
-            sized, seen = await open_file(writer, b"sized"), await open_file(witness, b"table")
-            own, untouched = await open_file(remover, b"own"), await open_file(bystander, b"untouched")
+            sized, witness_file = await open_file(writer, b"sized"), await open_file(witness, b"table")
+            remover_file, untouched = await open_file(remover, b"own"), await open_file(bystander, b"untouched")
             (await open_file(remover, b"gone")).close()
-            for file in (table, log, sized, own, untouched):
+            for file in (table, log, sized, remover_file, untouched):
                 await store(file, 0, b"kept")
             await flush(site)
             until_ns = time.time_ns()
-            if way == "promotion":
+            if rollback == "promotion":
                 copied(site, new)
-            elif way == "old disk":
+            elif rollback == "old disk":
                 async with site.server.resources.pressure.paused():
                     clone_disk(old, new)
             for file in (table, log, sized):
                 await store(file, 4, b"lost")
-            assert await seen.read(0, 99) == b"keptlost"  # this client loses only what it has seen,
-            await remover.files.names.unlink(remover.files.root, b"gone", ROOT)  # and this one nothing in an open file
-            await own.fsync()
-        await until(lambda: not any(client.meta.connected for client in everybody))
-        waiting = [asyncio.create_task(refusal(call)) for call in (log.write(8, b"more"), sized.setattr(LONGER, ROOT))]
-        if way == "restore":
+            assert await witness_file.read(0, 99) == b"keptlost"  # the witness loses only data that it has read
+            await remover.files.names.unlink(remover.files.root, b"gone", ROOT)  # a lost change outside any open file
+            await remover_file.fsync()
+        await until(lambda: not any(client.meta.connected for client in all_clients))
+        pending_calls = [asyncio.create_task(refusal(call)) for call in (log.write(8, b"more"), sized.setattr(LONGER, ROOT))]
+        if rollback == "restore":
             await bucket.restore(new, until_ns=until_ns)
-        elif way == "promotion":
+        elif rollback == "promotion":
             async with bucket.served(new) as mirror:
                 await promote(mirror, force=True)
         await servers.enter_async_context(bucket.served(new, listen=site.listen))
-        await until(lambda: all(client.meta.connected for client in everybody))
+        await until(lambda: all(client.meta.connected for client in all_clients))
 
-        assert await asyncio.gather(*waiting) == [errno.EIO] * 2
-        for file in (table, log, sized, seen, own):
+        assert await asyncio.gather(*pending_calls) == [errno.EIO] * 2
+        for file in (table, log, sized, witness_file, remover_file):
             assert await refusal(file.write(8, b"more")) == errno.EIO
             assert await refusal(file.setattr(LONGER, ROOT)) == errno.EIO
             assert await refusal(file.share(8, file, 0, 4, ROOT)) == errno.EIO
@@ -87,8 +92,8 @@ async def test_writers_get_errors_and_leave_no_zeros(tmp_path: Path, bucket: Buc
             assert await refusal(file.flush) == errno.EIO
             assert await file.read(0, 99) == b"kept"
         await store(await open_file(writer, b"table"), 4, b"new")
-        assert await seen.read(0, 99) == b"keptnew"
-        if way != "restore":  # which closes all sessions
+        assert await witness_file.read(0, 99) == b"keptnew"
+        if rollback != "restore":  # a restore closes all sessions
             await store(untouched, 4, b"new")
 
 
@@ -111,7 +116,7 @@ async def test_a_writer_that_has_lost_nothing_outlives_its_session(tmp_path: Pat
         assert await log.read(0, 99) == b"onetwothree"
 
 
-async def test_an_old_disk_that_lacks_the_session_ends_the_writers_of_older_files(tmp_path: Path, bucket: Bucket) -> None:
+async def test_writes_fail_after_a_rollback_to_a_disk_that_lacks_the_session(tmp_path: Path, bucket: Bucket) -> None:
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:
             await (await site.peer()).create(b"older")
@@ -146,7 +151,7 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
         assert await refusal(log.write(8, b"more")) == errno.EIO
 
 
-async def test_a_healthy_session_outlives_the_check_of_its_changes(tmp_path: Path, bucket: Bucket) -> None:
+async def test_a_normal_reconnect_is_not_mistaken_for_a_rollback(tmp_path: Path, bucket: Bucket) -> None:
     async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
         client = await connect(site, clients)
         session, file = client.meta.session_id, await open_file(client, b"file")

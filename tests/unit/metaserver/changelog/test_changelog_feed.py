@@ -19,15 +19,15 @@ Code = grpc.StatusCode
 
 
 async def changes(stub, count=None, **request):
-    found = []
+    all_changes = []
     call = stub.Watch(changelog_pb2.WatchRequest(**request))
     async with asyncio.timeout(DEADLINE_S):
-        async for told in call:
-            found += told.changes
-            if count is not None and len(found) >= count:
+        async for batch in call:
+            all_changes += batch.changes
+            if count is not None and len(all_changes) >= count:
                 break
     call.cancel()
-    return found
+    return all_changes
 
 
 async def until_followed(stub):
@@ -52,7 +52,7 @@ async def refused(call):
 
 
 @pytest.mark.full
-async def test_records_are_the_log_entries_across_a_restart(tmp_path):
+async def test_changelog_records_match_the_log_entries_across_a_restart(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         peer = await harness.peer()
         for number in range(300):
@@ -63,18 +63,18 @@ async def test_records_are_the_log_entries_across_a_restart(tmp_path):
         assert await records(stub, count) == first  # from the files now
         await peer.create(b"last")
     async with serving(tmp_path, volume=False) as harness, feed(harness) as stub:
-        again = await records(stub, count + 1)
-        assert again[:count] == first
-        assert [one.previous for one in again] == [0, *(one.index for one in again[:-1])]
-        entry = raft_pb2.LogEntry.FromString(again[count].payload)
+        after_restart = await records(stub, count + 1)
+        assert after_restart[:count] == first
+        assert [record.previous for record in after_restart] == [0, *(record.index for record in after_restart[:-1])]
+        entry = raft_pb2.LogEntry.FromString(after_restart[count].payload)
         assert meta_pb2.Request.FromString(entry.items[0].client).create.name == b"last"
-        assert again[count].numbers[0] > 0
-        middle = again[150]
-        assert (await records(stub, 1, middle.index, middle.digest))[0] == again[151]
+        assert after_restart[count].numbers[0] > 0
+        middle = after_restart[150]
+        assert (await records(stub, 1, middle.index, middle.digest))[0] == after_restart[151]
 
 
 @pytest.mark.full
-async def test_a_live_reader_gets_everything_once(tmp_path):
+async def test_a_live_watcher_gets_each_change_exactly_once(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         peer = await harness.peer()
         watching = asyncio.create_task(changes(stub, 200, volume="vol", effective_only=True, from_now=True))
@@ -83,33 +83,33 @@ async def test_a_live_reader_gets_everything_once(tmp_path):
             await peer.create(b"f%d" % number)
             if number % 50 == 0:
                 await checkpoint(harness)
-        assert [one.path for one in await watching] == [f"/f{number}" for number in range(200)]
+        assert [change.path for change in await watching] == [f"/f{number}" for number in range(200)]
 
 
-async def test_changes_of_a_volume_and_of_a_directory(tmp_path):
+async def test_a_watch_can_be_limited_to_a_volume_or_a_directory(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         await harness.make_volume("other")
         peer, other = await harness.peer(), await harness.peer(volume="other")
-        below = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755)))
-        await peer.create(b"f", parent=below)
+        directory = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755)))
+        await peer.create(b"f", parent=directory)
         await peer.create(b"g")
         await other.create(b"h")
-        assert [one.path for one in await changes(stub, once=True, effective_only=True) if one.path] == [
+        assert [change.path for change in await changes(stub, once=True, effective_only=True) if change.path] == [
             "/d",
             "/d/f",
             "/g",
             "/h",
         ]
-        mine = await changes(stub, once=True, volume="vol", effective_only=True)
-        assert [one.path for one in mine if one.path] == ["/d", "/d/f", "/g"]
-        assert {one.volume for one in mine} == {"vol"}
-        assert [one.path for one in await changes(stub, once=True, volume="vol", path="d", effective_only=True)] == [
+        volume_changes = await changes(stub, once=True, volume="vol", effective_only=True)
+        assert [change.path for change in volume_changes if change.path] == ["/d", "/d/f", "/g"]
+        assert {change.volume for change in volume_changes} == {"vol"}
+        assert [change.path for change in await changes(stub, once=True, volume="vol", path="d", effective_only=True)] == [
             "/d",
             "/d/f",
         ]
 
 
-async def test_refusals_name_the_first_index_that_is_kept(tmp_path):
+async def test_reading_a_trimmed_position_reports_the_first_retained_index(tmp_path):
     async with serving(tmp_path, changelog_bytes=1 << 16) as harness, feed(harness) as stub:
         peer = await harness.peer()
         for seed in range(15):
@@ -128,13 +128,13 @@ async def test_refusals_name_the_first_index_that_is_kept(tmp_path):
         assert (await refused(stub.Watch(changelog_pb2.WatchRequest(path="d"))))[0] is Code.INVALID_ARGUMENT
 
 
-async def test_a_node_without_changelog_says_so(tmp_path):
+async def test_follow_is_refused_by_a_node_without_a_changelog(tmp_path):
     async with serving(tmp_path, changelog_bytes=0) as harness, feed(harness) as stub:
         code, reason, trailers = await refused(stub.Follow(changelog_pb2.FollowRequest()))
         assert (code, reason, int(trailers["keelfs-errno"])) == (Code.FAILED_PRECONDITION, "no-changelog", errno.EOPNOTSUPP)
 
 
-async def test_readers_do_not_delay_a_stop(tmp_path):
+async def test_changelog_readers_do_not_delay_shutdown(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         waiting = asyncio.create_task(refused(stub.Follow(changelog_pb2.FollowRequest())))
         await until_followed(stub)
@@ -142,11 +142,11 @@ async def test_readers_do_not_delay_a_stop(tmp_path):
         assert (await asyncio.wait_for(waiting, DEADLINE_S))[:2] == (Code.UNAVAILABLE, "stopping")
 
 
-async def test_a_node_that_is_behind_catches_up_before_it_denies_a_volume(tmp_path, monkeypatch):
+async def test_a_lagging_node_catches_up_before_it_reports_a_missing_volume(tmp_path, monkeypatch):
     async with serving(tmp_path, volume=False) as harness, feed(harness) as stub:
 
         async def catch_up(service):
             await harness.make_volume()
 
-        monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.ChangelogService._current", catch_up)
+        monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.ChangelogService._read_barrier", catch_up)
         assert await changes(stub, 0, volume="vol") == []

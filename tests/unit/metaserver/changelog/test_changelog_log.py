@@ -20,7 +20,7 @@ from keelfs.metaserver.store.errors import StoreError
 from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
-BYTES_MAX = 1 << 18  # of files that are an eighth of it, 64 KiB at least
+BYTES_MAX = 1 << 18  # each file gets an eighth of this, but at least 64 KiB
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,7 @@ def _small_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Node:
-    """A changelog over a disk, and the state in its place: how far it is applied, how far it is durable."""
+    """A changelog on a faulty disk, with the applied and durable positions that stand in for a node's state."""
 
     def __init__(self, disk: FaultyDisk | None = None, bytes_max: int = BYTES_MAX) -> None:
         self.disk = disk or FaultyDisk()
@@ -68,27 +68,27 @@ class Node:
         self.open()
 
     def read(self, after: int, digest: bytes = b"") -> list[tuple[int, bytes, bytes]]:
-        """Everything behind `after`, piece by piece."""
+        """Return the index, payload and digest of every record after index `after`."""
 
-        async def all_of_it() -> list[tuple[int, bytes, bytes]]:
-            found, at, known = [], after, digest
-            while (piece := await self.log.read(at, known)) is not None:
+        async def read_all() -> list[tuple[int, bytes, bytes]]:
+            entries, position, position_digest = [], after, digest
+            while (piece := await self.log.read(position, position_digest)) is not None:
                 records = piece.decode().records
                 assert (records[0].index, records[-1].index) == (piece.first, piece.last.index)
-                found += [(one.index, one.payload, one.digest) for one in records]
-                at, known = piece.last
-            return found
+                entries += [(record.index, record.payload, record.digest) for record in records]
+                position, position_digest = piece.last
+            return entries
 
-        return asyncio.run(all_of_it())
+        return asyncio.run(read_all())
 
     def files(self) -> tuple[ChangelogSegment, ...]:
-        """What a restart would find on the disk."""
-        found = Segments(self.disk.killed(), "/changelog", self.bytes_max)
-        found.open(self.durable)
-        return found.all
+        """Return the segments that a restart would find on the disk."""
+        segments = Segments(self.disk.killed(), "/changelog", self.bytes_max)
+        segments.open(self.durable)
+        return segments.all
 
     def expected(self, after: int) -> list[tuple[int, bytes, bytes]]:
-        return [one for one in self.history if one[0] > after]
+        return [record for record in self.history if record[0] > after]
 
 
 class ChangelogMachine(RuleBasedStateMachine):
@@ -123,7 +123,7 @@ class ChangelogMachine(RuleBasedStateMachine):
 
     @rule()
     def install_an_image(self) -> None:
-        """Of a state that is further than this node."""
+        """Install a state image that is ahead of this node."""
         node = self.node
         digest = self.random.randbytes(16)
         node.applied = node.durable = Point(node.applied.index + 5, digest)
@@ -135,15 +135,15 @@ class ChangelogMachine(RuleBasedStateMachine):
         node = self.node
         after = int(part * node.applied.index)
         try:
-            found = node.read(after)
+            records = node.read(after)
         except Trimmed as error:
             first = error.first
             assert first > after
-            after, found = first - 1, node.read(first - 1)
-        assert found == node.expected(after)
+            after, records = first - 1, node.read(first - 1)
+        assert records == node.expected(after)
 
     @invariant()
-    def what_is_said_to_be_there_is_there(self) -> None:
+    def advertised_records_are_readable(self) -> None:
         node = self.node
         first = node.log.first
         assert node.read(first - 1) == node.expected(first - 1)
@@ -155,7 +155,7 @@ def test_random_changelog_operations_match_the_model(budget: Budget) -> None:
     budget.run_machine(ChangelogMachine, steps=25)
 
 
-def test_a_reader_of_another_history_is_told() -> None:
+def test_reading_with_a_wrong_digest_raises_other_history() -> None:
     node = Node()
     for number in range(5):
         node.apply(b"%d" % number)
@@ -165,11 +165,11 @@ def test_a_reader_of_another_history_is_told() -> None:
             node.read(3, bytes(16))
         with pytest.raises(OtherHistory):
             node.read(5, bytes(16))
-        assert node.read(7, bytes(16)) == []  # this node has not come so far: nobody knows
+        assert node.read(7, bytes(16)) == []  # the node has not reached index 7, so it cannot check the digest
         node.checkpoint()
 
 
-def test_old_files_go_when_there_is_too_much() -> None:
+def test_old_changelog_files_are_trimmed_at_the_size_limit() -> None:
     node = Node(bytes_max=1 << 19)
     for _ in range(40):
         node.apply(random.Random(1).randbytes(50_000))
@@ -180,7 +180,7 @@ def test_old_files_go_when_there_is_too_much() -> None:
         node.read(0)
 
 
-def test_old_records_go_when_their_time_is_over() -> None:
+def test_old_records_are_trimmed_after_the_retention_time() -> None:
     now = [0]
     log = Changelog(FaultyDisk(), "/changelog", bytes_max=1 << 30, keep_s=80, clock_ns=lambda: now[0])
     log.open(START, ())
@@ -193,7 +193,7 @@ def test_old_records_go_when_their_time_is_over() -> None:
     assert 199 - 80 - 11 <= log.first <= 199 - 80 + 1
 
 
-def test_many_small_blocks_become_few() -> None:
+def test_small_changelog_blocks_are_merged() -> None:
     node = Node()
     for number in range(40):
         node.apply(b"%d" % number)
@@ -205,8 +205,8 @@ def test_many_small_blocks_become_few() -> None:
     assert (node.log.first, node.read(17)) == (1, node.expected(17))
 
 
-def test_a_flipped_bit_is_noticed_and_costs_no_more_than_it_must() -> None:
-    """Of the records of one block the reader is told; a later restart finds everything else."""
+def test_a_flipped_bit_is_detected_and_loses_only_its_own_block() -> None:
+    """The error names the records of the damaged block. Later records stay readable, also after a restart."""
     node = Node()
     for number in range(3):
         node.apply(b"%d" % number * 100)
@@ -214,9 +214,9 @@ def test_a_flipped_bit_is_noticed_and_costs_no_more_than_it_must() -> None:
     blocks = node.files()[0].blocks
     [path] = [path for path in node.disk.names if path.endswith(".records")]
     file = node.disk.names[path]
-    at = blocks[1].offset + blocks[1].block.total - 1
+    offset = blocks[1].offset + blocks[1].block.total - 1
     for copy in (file.cached, file.durable):
-        copy[at] ^= 1
+        copy[offset] ^= 1
     assert node.read(2) == node.expected(2)
     with pytest.raises(block.Damaged, match="from 2 to 2"):
         node.read(1)
@@ -224,7 +224,7 @@ def test_a_flipped_bit_is_noticed_and_costs_no_more_than_it_must() -> None:
     assert node.read(2) == node.expected(2)
 
 
-def test_damage_of_a_head_ends_the_file_there_and_a_new_one_begins() -> None:
+def test_after_a_corrupt_block_header_the_changelog_restarts_in_a_new_file() -> None:
     node = Node()
     for number in range(3):
         node.apply(b"%d" % number * 100)
@@ -243,7 +243,7 @@ def test_damage_of_a_head_ends_the_file_there_and_a_new_one_begins() -> None:
 
 
 class HeadsOnly(FaultyDisk):
-    """Room for the head of a file is all that a removed file leaves."""
+    """A nearly full disk, on which removing a file frees only enough space for the header of a new one."""
 
     refusals = 0
 
@@ -255,7 +255,7 @@ class HeadsOnly(FaultyDisk):
         super().write_durable(fd, data, offset)
 
 
-def test_records_are_given_up_when_a_file_has_room_for_its_head_alone() -> None:
+def test_records_are_dropped_if_the_disk_has_room_only_for_a_file_header() -> None:
     node = Node(HeadsOnly())
     node.apply(b"x" * 100)
     node.checkpoint()
@@ -266,7 +266,7 @@ def test_records_are_given_up_when_a_file_has_room_for_its_head_alone() -> None:
     assert node.read(1) == node.expected(1)
 
 
-def test_a_failed_sync_is_no_full_disk() -> None:
+def test_a_failed_sync_is_not_treated_as_a_full_disk() -> None:
     node = Node()
     node.apply(b"x")
     node.disk.plan(1, Fault.SYNC_FAILS)
@@ -274,7 +274,7 @@ def test_a_failed_sync_is_no_full_disk() -> None:
         node.checkpoint()
 
 
-def test_contents_that_cannot_be_deflated_are_kept_as_they_are() -> None:
+def test_incompressible_blocks_are_stored_uncompressed() -> None:
     noise = random.Random(1).randbytes(100_000)
     assert block.deflate(noise) == (noise, False)
     packed, deflated = block.deflate(b"name" * 1000)

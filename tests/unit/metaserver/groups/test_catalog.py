@@ -34,8 +34,8 @@ from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed
 
 
-async def grant(cluster: Groups, one: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:
-    return await cluster.admin(lambda client: client.add_grant(grants.encode(one)), at=at)
+async def grant(cluster: Groups, new_grant: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:
+    return await cluster.admin(lambda client: client.add_grant(grants.encode(new_grant)), at=at)
 
 
 async def revoke(cluster: Groups, name: str) -> None:
@@ -48,32 +48,32 @@ async def test_a_cluster_with_one_group_has_no_catalog(tmp_path: Path) -> None:
         assert await cluster.admin(lambda client: (client.groups(), client.each_group() == {1: client})) == ([], True)
         with pytest.raises(ClientError, match="one Raft group"):
             await cluster.create("b", 2)
-        stored = [key for key, _ in cluster.sites[1].server.store.full_scan()]
-        assert not [key for key in stored if key[:1] in (keys.RAFT_GROUP, keys.PLACE) or key == keys.OWN_GROUP]
+        state_keys = [key for key, _ in cluster.sites[1].server.store.full_scan()]
+        assert not [key for key in state_keys if key[:1] in (keys.RAFT_GROUP, keys.PLACE) or key == keys.OWN_GROUP]
 
 
 @pytest.mark.full
 async def test_volumes_spread_over_the_groups_and_any_address_reaches_them(tmp_path: Path) -> None:
     """Invariants G1 and G2."""
     async with groups(tmp_path, 3) as cluster:
-        made = [await cluster.create(f"v{n}", at=n % 3 + 1) for n in range(6)]
-        assert Counter([one.group for one in made]) == {1: 2, 2: 2, 3: 2}
-        listed = await cluster.admin(lambda client: client.volumes(), at=2)
-        assert [(one.name, one.group) for one in listed] == [(one.name, one.group) for one in made]
-        inodes, sessions = [one.root for one in made], []
-        for at, one in enumerate(made):
-            async with cluster.mounted(one.name, at=(at + 1) % 3 + 1) as meta:
+        volumes = [await cluster.create(f"v{n}", at=n % 3 + 1) for n in range(6)]
+        assert Counter([volume.group for volume in volumes]) == {1: 2, 2: 2, 3: 2}
+        listing = await cluster.admin(lambda client: client.volumes(), at=2)
+        assert [(volume.name, volume.group) for volume in listing] == [(volume.name, volume.group) for volume in volumes]
+        inodes, sessions = [volume.root for volume in volumes], []
+        for index, volume in enumerate(volumes):
+            async with cluster.mounted(volume.name, at=(index + 1) % 3 + 1) as meta:
                 inodes.append(await mkdir(meta, b"d"))
                 sessions.append(meta.session_id)
-        assert (len(set(inodes)), len(set(sessions)), len({one.id for one in made})) == (12, 6, 6)
-        far = next(one.name for one in made if one.group == 3)
-        assert (await cluster.admin(lambda client: client.inode_info(far, path=b"d"), at=2)).attr
-        assert await cluster.admin(lambda client: list(client.quotas(far))) == []
-        watched = changelog_pb2.WatchRequest(volume=far, once=True)
-        assert await cluster.admin(lambda client: list(client.watch(watched)))
+        assert (len(set(inodes)), len(set(sessions)), len({volume.id for volume in volumes})) == (12, 6, 6)
+        far_volume = next(volume.name for volume in volumes if volume.group == 3)
+        assert (await cluster.admin(lambda client: client.inode_info(far_volume, path=b"d"), at=2)).attr
+        assert await cluster.admin(lambda client: list(client.quotas(far_volume))) == []
+        watch_request = changelog_pb2.WatchRequest(volume=far_volume, once=True)
+        assert await cluster.admin(lambda client: list(client.watch(watch_request)))
         for group in (0, 1, 2, 3):
             with pytest.raises(ClientError) as refused:
-                await cluster.create(far, group)
+                await cluster.create(far_volume, group)
             assert refused.value.errno == errno.EEXIST
         with pytest.raises(ClientError) as refused:
             async with cluster.mounted("none", at=2):
@@ -82,27 +82,28 @@ async def test_volumes_spread_over_the_groups_and_any_address_reaches_them(tmp_p
 
 
 @pytest.mark.full
-async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(tmp_path: Path) -> None:
+async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_no_volumes(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 2)
         await cluster.admin(lambda client: client.destroy_volume("a", force=True))
         assert (await cluster.create("a", 1)).group == 1
         await cluster.admin(lambda client: client.set_group(2, draining=True))
         assert (await cluster.create("b")).group == 1
-        for group, why in ((2, "is drained"), (3, "does not exist")):
-            with pytest.raises(ClientError, match=why):
+        for group, message in ((2, "is drained"), (3, "does not exist")):
+            with pytest.raises(ClientError, match=message):
                 await cluster.create("c", group)
 
 
 @pytest.mark.full
-async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_abandoned_volume_name_reservation_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with groups(tmp_path, 2) as cluster:
-        kept = Place(2, 0, (await cluster.create("kept", 2)).created_ns)
+        kept_place = Place(2, 0, (await cluster.create("kept", 2)).created_ns)
         await cluster.stop(2)
-        monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)  # only now, or it could release "kept" before its creation
+        # If set earlier, a survey could release "kept" before it is created.
+        monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)
         await cluster.start(2)
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
-        await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
+        await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept_place)])
 
 
 @pytest.mark.full
@@ -121,8 +122,8 @@ async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
 
 
 @pytest.mark.full
-async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With that place, group 2 would create a volume of a name that is free in the first group (invariant G2)."""
+async def test_a_retried_name_release_leaves_no_stale_catalog_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a stale entry, group 2 could create a volume whose name is free in the first group (invariant G2)."""
     async with groups(tmp_path, 2) as cluster:
         server = cluster.sites[2].server
         assert server.leader_state is not None
@@ -132,7 +133,7 @@ async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: P
         async def twice(group: int, method: str, request: object, timeout_s: float) -> object:
             if method == "SetPlace":
                 await call(group, method, request, timeout_s)
-                await cluster.create("later", 2)  # so the poll has brought the release
+                await cluster.create("later", 2)  # waits for a poll, which delivers the release
             return await call(group, method, request, timeout_s)
 
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
@@ -144,7 +145,7 @@ async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: P
 
 @pytest.mark.full
 @pytest.mark.parametrize("arrives", [True, False])
-async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_group_has(
+async def test_after_a_name_release_times_out_the_catalog_copy_matches_the_first_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrives: bool
 ) -> None:
     async with groups(tmp_path, 2) as cluster:
@@ -158,7 +159,7 @@ async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_gro
                 return await call(group, method, request, timeout_s)
             if arrives:
                 await call(group, method, request, timeout_s)
-                await cluster.create("later", 2)  # so the poll has brought the release
+                await cluster.create("later", 2)  # waits for a poll, which delivers the release
             raise CallFailed(grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()))
 
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
@@ -233,17 +234,17 @@ async def test_a_client_without_a_grant_gets_no_referral(tmp_path: Path) -> None
         await cluster.create("secret", 2)
         await grant(cluster, Grant("eve", Role.MOUNT, volume="other"))
         for volume in ("secret", "missing"):
-            with pytest.raises(Disconnected) as ended:
+            with pytest.raises(Disconnected) as disconnect:
                 await cluster.sites[1].client("eve").peer(volume=volume)
-            assert ended.value.end is not None
-            assert (ended.value.end.reason, list(ended.value.end.referral)) == ("denied", [])
+            assert disconnect.value.end is not None
+            assert (disconnect.value.end.reason, list(disconnect.value.end.referral)) == ("denied", [])
         await cluster.stop(2)  # a referral would now end in another error
         with pytest.raises(ClientError) as refused:
             await cluster.admin(lambda client: client.inode_info("secret"), name="eve")
         assert refused.value.errno == errno.EACCES
 
 
-async def test_a_new_group_admits_nobody_until_it_has_the_grants(tmp_path: Path) -> None:
+async def test_a_new_group_denies_all_clients_until_it_has_copied_the_grants(tmp_path: Path) -> None:
     """Otherwise `admin` would be an administrator there, although its grant was revoked."""
     async with groups(tmp_path, 1, spare=1) as cluster:
         await grant(cluster, Grant("root", Role.ADMIN))
@@ -257,21 +258,21 @@ async def test_a_new_group_admits_nobody_until_it_has_the_grants(tmp_path: Path)
 
 
 @pytest.mark.full
-async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: Path) -> None:
+async def test_a_first_group_restored_from_an_old_disk_relearns_volume_locations(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.stop(1)
         clone_disk(cluster.data(1), tmp_path / "old")
         await cluster.start(1)
-        made = await cluster.create("a", 2)
+        volume = await cluster.create("a", 2)
         await cluster.stop(1)
         shutil.rmtree(cluster.data(1))
         (tmp_path / "old").rename(cluster.data(1))
         store = (await cluster.start(1)).server.store
-        await until(lambda: catalog.place(store, "a") == Place(2, 0, made.created_ns))
+        await until(lambda: catalog.place(store, "a") == Place(2, 0, volume.created_ns))
 
 
 @pytest.mark.full
-async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Path) -> None:
+async def test_a_data_directory_refuses_to_start_as_another_raft_group(tmp_path: Path) -> None:
     async with groups(tmp_path, 2):
         pass
     with pytest.raises(ServerError, match="holds Raft group 2, not 1"):
@@ -279,13 +280,11 @@ async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Pa
             pass
 
 
-async def test_a_revoked_token_reaches_every_group_also_one_that_was_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_token_revocation_reaches_even_a_group_that_was_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 2)
         limit, site = LIMIT | {"name": "admin", "volume": "a", "path": ""}, cluster.sites[2]
-        first, second = (signed(site.certs, "admin", limit=limit, jti=one) for one in "ab")
+        first, second = (signed(site.certs, "admin", limit=limit, jti=token_id) for token_id in "ab")
         peer = await site.admin.stranger().attach("a", token=first)
         await cluster.admin(lambda client: client.revoke_token(first), at=2)
         assert (await peer.ending())[1] == "denied"
@@ -294,4 +293,4 @@ async def test_a_revoked_token_reaches_every_group_also_one_that_was_down(
         with pytest.raises(ClientError, match="have not confirmed"):
             await cluster.admin(lambda client: client.revoke_token(second))
         store = (await cluster.start(2)).server.store
-        await until(lambda: all(revoked_tokens.contains(store, tokens.parse(one).id) for one in (first, second)))
+        await until(lambda: all(revoked_tokens.contains(store, tokens.parse(token).id) for token in (first, second)))

@@ -39,59 +39,63 @@ def group(number: int, cpu: float, *, draining: bool = False, **requests: float)
         ([group(1, 0.9, a=50, b=50), group(2, 0.0, draining=True)], None),
     ],
 )
-def test_which_volume_to_move(groups: list[pb.GroupActivity], move: str | None) -> None:
+def test_a_volume_move_is_suggested_only_if_it_relieves_a_busy_group(groups: list[pb.GroupActivity], move: str | None) -> None:
     hint = group_activity.move_hint(groups, "h:1")
     assert (hint and hint.advice) == (move and f"Move it with `keelfs volume move keel://h:1/{move}`.")
 
 
-def test_joined_rates_are_those_of_one_leader_with_all_requests() -> None:
+def test_merged_rates_equal_those_of_one_leader_serving_all_requests() -> None:
     fast, slow = Durations(), Durations()
     fast.observe(0.001, 900)
     slow.observe(2.0, 100)
     rates = [pb.Rate(per_s=90, mean_s=0.001, counts=fast.counts), pb.Rate(per_s=10, mean_s=2, counts=slow.counts)]
-    (joined,) = group_activity.overview_of({n: pb.OverviewReply(at_leader=[one]) for n, one in enumerate(rates)}).at_leader
+    (joined,) = group_activity.overview_of({n: pb.OverviewReply(at_leader=[rate]) for n, rate in enumerate(rates)}).at_leader
     assert (joined.per_s, joined.mean_s) == (100, pytest.approx(0.2009))
     assert joined.p50_s < 0.001 < 1 < joined.p99_s
 
 
-def test_a_new_leader_adds_only_to_the_periods_that_it_has_seen() -> None:
+def test_a_new_leader_contributes_only_to_the_timeline_periods_it_has_seen() -> None:
     old = [pb.Period(age_s=age_s, operations_per_s=1, p99_s=0.1) for age_s in (65, 45, 25, 5, 0)]
     joined = group_activity.timeline_of([[pb.Period(operations_per_s=10, p99_s=2)], old, []])
-    assert [(one.operations_per_s, one.p99_s) for one in joined] == [(1, 0.1)] * 3 + [(11, 2)] * 2
+    assert [(period.operations_per_s, period.p99_s) for period in joined] == [(1, 0.1)] * 3 + [(11, 2)] * 2
 
 
 def test_a_page_of_mounts_may_lie_beyond_a_groups_first_page() -> None:
     def connect(addresses: tuple[str, ...]) -> nullcontext[SimpleNamespace]:
-        own = [pb.Mount(session=n) for n in range(int(addresses[0]), 2400, 2)]
+        group_mounts = [pb.Mount(session=n) for n in range(int(addresses[0]), 2400, 2)]
 
         def mounts(request: pb.MountsRequest) -> pb.MountsReply:
-            page = own[request.offset :][: min(request.limit, MOUNTS_PAGE_MAX)]
-            return pb.MountsReply(total=len(own), mounts=page, ranks=[pb.MountsReply.Rank(number=one.session) for one in page])
+            page = group_mounts[request.offset :][: min(request.limit, MOUNTS_PAGE_MAX)]
+            return pb.MountsReply(
+                total=len(group_mounts), mounts=page, ranks=[pb.MountsReply.Rank(number=mount.session) for mount in page]
+            )
 
         return nullcontext(SimpleNamespace(mounts=mounts))
 
     leaders = group_activity.Leaders([admin_pb2.RaftGroup(number=n, admin=[str(n - 1)]) for n in (1, 2)], connect, None)
     page = leaders.mounts(pb.MountsRequest(sort="read", offset=1500, limit=50)).value
-    assert (page.total, [one.session for one in page.mounts]) == (2400, list(range(1500, 1550)))
+    assert (page.total, [mount.session for mount in page.mounts]) == (2400, list(range(1500, 1550)))
     with pytest.raises(ClientError, match="choose a volume"):
         leaders.mounts(pb.MountsRequest(offset=group_activity.MOUNTS_MAX))
 
 
-def test_nobody_waits_for_a_group_that_hangs() -> None:
+def test_a_query_of_all_groups_times_out_on_a_hanging_group() -> None:
     released = threading.Event()
-    found = all_groups.ask([1, 2], lambda number: number == 1 or released.wait(), 1.0)
+    answers = all_groups.ask([1, 2], lambda number: number == 1 or released.wait(), 1.0)
     released.set()
-    assert (found.value, list(found.missing)) == ({1: True}, [2])
+    assert (answers.value, list(answers.missing)) == ({1: True}, [2])
 
 
-def test_a_dead_machine_is_one_problem_and_a_group_without_a_leader_comes_first() -> None:
+def test_health_reports_a_dead_machine_once_and_a_leaderless_group_first() -> None:
     fakes = [FakeCluster.of("n1", "n2", "n3", leader=leader) for leader in ("n1", "n2", "")]
     for fake in fakes:
         fake.silent.add("n3")
-    first, *others = [replace(cluster_view.look([admin_of("n1")], one.connect), group=n) for n, one in enumerate(fakes, 1)]
+    first, *others = [
+        replace(cluster_view.look([admin_of("n1")], fake_group.connect), group=n) for n, fake_group in enumerate(fakes, 1)
+    ]
     verdict = judge(replace(first, others=tuple(others)))
     assert verdict.level is Level.DOWN
-    assert [one.text for one in verdict.problems] == [
+    assert [problem.text for problem in verdict.problems] == [
         "Raft group 3: there is no leader: 2 of 3 voters answer, and 2 are needed",
         f"Raft groups 1, 2, 3: n3 does not answer at {admin_of('n3')}",
     ]

@@ -1,4 +1,4 @@
-"""What must not grow with the number of volumes. `python -m bench.volumes` has the times."""
+"""Costs that must not grow with the number of volumes. `python -m bench.volumes` measures the times."""
 
 from __future__ import annotations
 
@@ -19,25 +19,27 @@ from tests.kit.waiting import until
 
 
 @pytest.mark.full
-async def test_pages_list_some_volumes_and_find_the_others(tmp_path: Path) -> None:
+async def test_the_dashboard_paginates_and_searches_volumes(tmp_path: Path) -> None:
     def pages(*paths: str) -> list[str]:
         certs = cluster.tls().ca.parent
-        with dashboard(tmp_path / "dashboard.log", cluster.listen(), *options_of(certs, "admin")) as served:
-            visitor = Visitor(served.origin).log_in(token_of(certs, "admin"))
+        with dashboard(tmp_path / "dashboard.log", cluster.listen(), *options_of(certs, "admin")) as server:
+            visitor = Visitor(server.origin).log_in(token_of(certs, "admin"))
             return [visitor.get(path).text for path in paths]
 
     async with groups(tmp_path, 1) as cluster:
-        made = [ops.CreateVolume(f"v{n:03}", fill('{"store": "file:///x"}', f"{n:032}"), 0, 0, 0o755) for n in range(201)]
-        await asyncio.gather(*map(cluster.sites[1].apply, made))
+        creates = [ops.CreateVolume(f"v{n:03}", fill('{"store": "file:///x"}', f"{n:032}"), 0, 0, 0o755) for n in range(201)]
+        await asyncio.gather(*map(cluster.sites[1].apply, creates))
         paths = ("/volumes", "/volumes?page=2", "/backups?search=v200", "/sessions")
-        first, second, found, sessions = await asyncio.to_thread(pages, *paths)
+        first, second, search_page, sessions = await asyncio.to_thread(pages, *paths)
     assert f"1 to {VOLUMES_SHOWN} of 201" in first
-    assert [("v000" in page, "v200" in page) for page in (first, second, found)] == [(True, False), *[(False, True)] * 2]
+    assert [("v000" in page, "v200" in page) for page in (first, second, search_page)] == [(True, False), *[(False, True)] * 2]
     assert "No session matches" in sessions
     assert "v000" not in sessions, "a field replaces the list of all volumes"
 
 
-async def test_an_empty_delete_queue_costs_nothing_for_each_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_deleter_does_not_scan_volumes_while_its_queue_is_empty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(deleter, "INTERVAL_S", 0.01)
     async with groups(tmp_path, 1) as cluster:
         await cluster.create("one")
@@ -46,7 +48,7 @@ async def test_an_empty_delete_queue_costs_nothing_for_each_volume(tmp_path: Pat
         assert not reads.volumes.called
 
 
-def test_a_long_table_has_the_columns_of_a_short_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_and_short_tables_have_the_same_layout(capsys: pytest.CaptureFixture[str]) -> None:
     tables = []
     for count in (1, 1000):
         terminal.print_table("", ("name", "n", "note"), [("名前\x1b[2J", 12345, "[bold]"), ("b", 1, "")] * count)

@@ -37,47 +37,51 @@ async def view_of(cluster: Groups) -> ClusterView:
     return await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], connect)
 
 
-def lacking(view: ClusterView) -> list[tuple[str, str]]:
+def missing_groups(view: ClusterView) -> list[tuple[str, str]]:
     verdict = judge(view)
     assert (verdict.level is Level.OK) == (not verdict.problems)
-    return [(one.subject, one.text.partition(":")[0]) for one in verdict.problems if one.kind is ProblemKind.MIRROR_LACKS_GROUP]
+    return [
+        (problem.subject, problem.text.partition(":")[0])
+        for problem in verdict.problems
+        if problem.kind is ProblemKind.MIRROR_LACKS_GROUP
+    ]
 
 
-async def test_a_mirror_that_lacks_a_group_is_a_problem_of_the_source(tmp_path: Path) -> None:
+async def test_the_sources_health_reports_a_mirror_that_lacks_a_group(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 1, backup_interval_s=0)
         await report(cluster, 2, "new", announced=True)  # `mirror create` is running
-        assert lacking(await view_of(cluster)) == []
+        assert missing_groups(await view_of(cluster)) == []
         await report(cluster, 1, own_store=True, covers=["*"])
-        assert lacking(view := await view_of(cluster)) == [("far", "Raft group 2")]
+        assert missing_groups(view := await view_of(cluster)) == [("far", "Raft group 2")]
         assert "missing or outdated at the mirror far-1" in advice.health(view).further[-1]
-        with pytest.raises(ClientError, match="a mirror would lose volume a"):  # though both groups have one
+        with pytest.raises(ClientError, match="a mirror would lose volume a"):  # although each group has some mirror
             await cluster.admin(lambda client: relocation.move(client, "a", 2, print))
-        await report(cluster, 2, announced=True)  # its copy may fail for ever
-        assert lacking(await view_of(cluster)) == [("far", "Raft group 2")]
+        await report(cluster, 2, announced=True)  # announced, but its copy may never finish
+        assert missing_groups(await view_of(cluster)) == [("far", "Raft group 2")]
         await report(cluster, 2)
         await cluster.stop(1)
         await cluster.start(1)  # the next leader knows it too
         view = await view_of(cluster)
-        assert lacking(view) == []
-        assert [best_cover(one.mirrors, "a") is not None for one in view.groups] == [True, False]
+        assert missing_groups(view) == []
+        assert [best_cover(group_view.mirrors, "a") is not None for group_view in view.groups] == [True, False]
 
         view.others[0].mirrors[0].silent_ms = SILENT_MAX_MS + 1
-        assert lacking(view) == [("far", "Raft group 2")]
-        view.mirrors[0].silent_ms = SILENT_MAX_MS + 1  # it is off, and lacks no group
-        assert lacking(view) == []
-        assert lacking(replace(view, others=(replace(view.others[0], leader="", mirrors=()),))) == []
+        assert missing_groups(view) == [("far", "Raft group 2")]
+        view.mirrors[0].silent_ms = SILENT_MAX_MS + 1  # a mirror that is entirely down does not lack a group
+        assert missing_groups(view) == []
+        assert missing_groups(replace(view, others=(replace(view.others[0], leader="", mirrors=()),))) == []
         assert await cluster.admin(lambda client: mirrored_groups.forget(client, "far-2")) == ["far-1", "far-2"]
 
 
-async def test_a_source_with_a_mirror_of_some_volumes_gets_no_second_group(tmp_path: Path) -> None:
+async def test_a_source_with_a_partial_mirror_refuses_a_second_group(tmp_path: Path) -> None:
     async with groups(tmp_path, 1, spare=1) as cluster:
         await report(cluster, 1, in_part=True)
         with pytest.raises(ClientError, match="the mirror far-1 was created with --volume"):
             await cluster.add()
 
 
-def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> None:
+def test_best_cover_picks_the_least_lagging_mirror_with_all_of_a_volumes_data() -> None:
     mirrors = (
         KnownMirror(cluster="shares the store"),
         KnownMirror(cluster="still copies", own_store=True),
@@ -89,7 +93,7 @@ def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> N
 
 
 @pytest.mark.parametrize(
-    ("second", "why"),
+    ("second", "message"),
     [
         ({"store": "s3://old"}, "Raft group 2 has another store"),
         ({"only_by_inode": ["a/5"]}, "another --only"),
@@ -97,13 +101,13 @@ def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> N
         ({"data_index": 6, "trouble": "no server listens there"}, "lacks data of Raft group 2"),
     ],
 )
-def test_no_group_is_promoted_while_another_lacks_its_data(second: dict[str, Any], why: str) -> None:
+def test_no_group_is_promoted_while_another_lacks_its_data(second: dict[str, Any], message: str) -> None:
     first: dict[str, Any] = {"is_mirror": True, "store": "s3://own", "index": 7, "data_index": 7}
-    found = {1: MirrorStatusReply(**first), 2: MirrorStatusReply(**first | second)}
-    with pytest.raises(ClientError, match=f"nothing was promoted.*{why}"):
-        mirrored_groups.promote(AdminClient("nowhere:1"), found, force=False)
+    statuses = {1: MirrorStatusReply(**first), 2: MirrorStatusReply(**first | second)}
+    with pytest.raises(ClientError, match=f"nothing was promoted.*{message}"):
+        mirrored_groups.promote(AdminClient("nowhere:1"), statuses, force=False)
 
 
-def test_a_mirror_of_some_volumes_says_why_it_lacks_a_group() -> None:
+def test_a_partial_mirror_explains_why_it_lacks_a_group() -> None:
     [gap] = mirrored_groups.gaps({1: MirrorStatusReply(is_mirror=True, volumes=["a"]), 2: ClientError("no server answers")})
     assert "created with --volume" in gap

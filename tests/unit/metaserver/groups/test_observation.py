@@ -44,21 +44,21 @@ BEHIND = "keelfs_catalog_behind_seconds"
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Groups]:
     """Volume `one` is in group 1, and `two` in group 2. Each has a mount of `admin` and a directory."""
-    async with groups(tmp_path, 2, spare=2) as made:
+    async with groups(tmp_path, 2, spare=2) as new_cluster:
         readers = []
         for number, name in enumerate(("one", "two"), 1):
-            await made.create(name, number, store=f"file://{tmp_path}", backup_interval_s=0)
-            peer = await made.sites[number].admin.peer(volume=name)
+            await new_cluster.create(name, number, store=f"file://{tmp_path}", backup_interval_s=0)
+            peer = await new_cluster.sites[number].admin.peer(volume=name)
             assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"in-" + name.encode(), mode=0o755))).errno
             readers.append(asyncio.create_task(keep_reading(peer)))
-        yield made
+        yield new_cluster
         for reader in readers:
             reader.cancel()
-        await asyncio.gather(*readers, return_exceptions=True)  # that of a stopped group has failed
+        await asyncio.gather(*readers, return_exceptions=True)  # the reader of a stopped group has failed
 
 
 async def keep_reading(peer: Peer) -> None:
-    """A leader forgets its activity after 20 s, which a test can take on a busy machine."""
+    """Keep the mount active. A leader forgets activity after 20 s, and a test can take longer on a busy machine."""
     while True:
         await peer.read(getattr=pb.GetAttr(ino=peer.root))
         await let_pass_async(0.5, "the pace of a quiet mount")
@@ -70,30 +70,30 @@ async def run(cluster: Groups, *words: object, name: str = "admin") -> subproces
     return await asyncio.to_thread(keelfs, *words, check=False, env=env)
 
 
-async def told(cluster: Groups, *words: object, code: int = 0, name: str = "admin") -> Any:
-    done = await run(cluster, *words, "--json", name=name)
-    assert done.returncode == code, done.stderr + done.stdout
-    return json.loads(done.stdout)
+async def run_json(cluster: Groups, *words: object, code: int = 0, name: str = "admin") -> Any:
+    process = await run(cluster, *words, "--json", name=name)
+    assert process.returncode == code, process.stderr + process.stdout
+    return json.loads(process.stdout)
 
 
 async def test_commands_cover_all_groups(cluster: Groups, tmp_path: Path) -> None:
     server = cluster.listen()
     await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
-    status = await told(cluster, "status", cluster.listen(2))
-    assert [(one["group"], one["health"], one["server"]["sessions"][0]["volume"]) for one in status["groups"]] == [
+    status = await run_json(cluster, "status", cluster.listen(2))
+    assert [(group["group"], group["health"], group["server"]["sessions"][0]["volume"]) for group in status["groups"]] == [
         (1, "ok", "one"),
         (2, "ok", "two"),
     ]
     text = (await run(cluster, "status", server)).stdout
     assert text.startswith("ok: 2 of 2 Raft groups work")
-    top = await told(cluster, "top", server, "--sort", "host")
-    assert (top["sessions"], {one["volume"] for one in top["mounts"]}) == (2, {"one", "two"})
-    assert [(one["number"], one["volumes"], one["busiest"][0]["name"]) for one in top["groups"]] == [
+    top = await run_json(cluster, "top", server, "--sort", "host")
+    assert (top["sessions"], {mount["volume"] for mount in top["mounts"]}) == (2, {"one", "two"})
+    assert [(group["number"], group["volumes"], group["busiest"][0]["name"]) for group in top["groups"]] == [
         (1, 1, "one"),
         (2, 1, "two"),
     ]
     assert "RAFT GROUPS" in (await run(cluster, "top", server, "--once")).stdout
-    assert [one["volume"] for one in (await told(cluster, "top", f"keel://{server}/two"))["mounts"]] == ["two"]
+    assert [mount["volume"] for mount in (await run_json(cluster, "top", f"keel://{server}/two"))["mounts"]] == ["two"]
     assert top["at_leader"][0]["p99_s"] > 0
     await cluster.sites[2].apply(Reap((), 1))  # so that the two logs differ in length
     stats = await cluster.admin(lambda client: [client.changelog_stat(name).last for name in ("one", "two")])
@@ -104,34 +104,36 @@ async def test_commands_cover_all_groups(cluster: Groups, tmp_path: Path) -> Non
 async def test_a_client_sees_its_sessions_in_all_groups(cluster: Groups) -> None:
     await cluster.admin(lambda client: client.add_grant(grants.encode(Grant("ada", Role.MOUNT, "two"))))
     async with cluster.mounted("two", name="ada"):
-        shown = await told(cluster, "grant", "show", "ada", cluster.listen(), name="ada")
-    assert [one["volume"] for one in shown["sessions"]] == ["two"]
+        output = await run_json(cluster, "grant", "show", "ada", cluster.listen(), name="ada")
+    assert [session["volume"] for session in output["sessions"]] == ["two"]
     await cluster.stop(2)
-    assert (await told(cluster, "grant", "show", "ada", cluster.listen(), code=ExitCode.PARTIAL))["grants"]
+    assert (await run_json(cluster, "grant", "show", "ada", cluster.listen(), code=ExitCode.PARTIAL))["grants"]
 
 
-@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
-async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: int, left: str) -> None:
+@pytest.mark.parametrize(("dead", "surviving"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
+async def test_commands_report_a_dead_group_and_still_show_the_others(cluster: Groups, dead: int, surviving: str) -> None:
     server = cluster.listen()
     await cluster.stop(dead)
-    health = await told(cluster, "status", server, "--check", code=ExitCode.UNAVAILABLE)
+    health = await run_json(cluster, "status", server, "--check", code=ExitCode.UNAVAILABLE)
     assert health["problems"][0]["text"] == f"Raft group {dead}: no node answers at {cluster.listen(dead, 1)}"
-    assert [one["health"] == "unknown" for one in health["groups"]] == [dead == 1, dead == 2]
-    assert left in (await run(cluster, "status", server)).stdout
-    listed = await run(cluster, "volume", "list", server, "--json")
-    assert (listed.returncode, [one["name"] for one in json.loads(listed.stdout)]) == (ExitCode.PARTIAL, [left])
-    assert f"the volumes of Raft group {dead} are missing" in listed.stderr
-    assert ("its log says why" in listed.stderr) == ("their logs say why" in health["problems"][0]["advice"]) == (dead == 2)
-    assert [one["volume"] for one in (await told(cluster, "top", server))["mounts"]] == [left]
-    findings = (await told(cluster, "doctor", server, code=ExitCode.UNAVAILABLE))["findings"]
-    assert any(one["check"] == "health" and one["text"].startswith(f"Raft group {dead}:") for one in findings)
+    assert [group["health"] == "unknown" for group in health["groups"]] == [dead == 1, dead == 2]
+    assert surviving in (await run(cluster, "status", server)).stdout
+    listing = await run(cluster, "volume", "list", server, "--json")
+    assert (listing.returncode, [volume["name"] for volume in json.loads(listing.stdout)]) == (ExitCode.PARTIAL, [surviving])
+    assert f"the volumes of Raft group {dead} are missing" in listing.stderr
+    assert ("its log says why" in listing.stderr) == ("their logs say why" in health["problems"][0]["advice"]) == (dead == 2)
+    assert [mount["volume"] for mount in (await run_json(cluster, "top", server))["mounts"]] == [surviving]
+    findings = (await run_json(cluster, "doctor", server, code=ExitCode.UNAVAILABLE))["findings"]
+    assert any(finding["check"] == "health" and finding["text"].startswith(f"Raft group {dead}:") for finding in findings)
 
 
 @pytest.mark.full
-async def test_another_cluster_on_the_next_ports_is_not_taken_for_a_group(cluster: Groups) -> None:
+async def test_another_cluster_on_adjacent_ports_is_not_mistaken_for_a_group(cluster: Groups) -> None:
     host, _, port = cluster.listen(1, 1).rpartition(":")
-    found = await asyncio.to_thread(all_groups.find_others, [f"{host}:{int(port) - 3}"], lambda at: connected(cluster, at))
-    assert found is None
+    other_groups = await asyncio.to_thread(
+        all_groups.find_others, [f"{host}:{int(port) - 3}"], lambda addresses: connected(cluster, addresses)
+    )
+    assert other_groups is None
 
 
 def connected(cluster: Groups, addresses: Any) -> closing[AdminClient]:
@@ -139,15 +141,17 @@ def connected(cluster: Groups, addresses: Any) -> closing[AdminClient]:
 
 
 @pytest.mark.full
-async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lagging_catalog_copy_shows_in_metrics_and_health(cluster: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.admin.node.health.CATALOG_LAG_MAX_MS", 0)
     second = cluster.sites[2].server
     assert (await scrape(second))(BEHIND) == 0
     await cluster.stop(1)
     await until(lambda: second.leader_state.catalog.behind_s > 0.01)
     assert (await scrape(second))(BEHIND) > 0
-    view = await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], lambda at: connected(cluster, at))
-    (problem,) = [one for one in judge(view).problems if one.kind is ProblemKind.CATALOG_BEHIND]
+    view = await asyncio.to_thread(
+        cluster_view.look_at_groups, [cluster.listen(1, 1)], lambda addresses: connected(cluster, addresses)
+    )
+    (problem,) = [candidate for candidate in judge(view).problems if candidate.kind is ProblemKind.CATALOG_BEHIND]
     assert problem.text.startswith("Raft group 2: ")
     await cluster.start(1)
     await until(lambda: not second.leader_state.catalog.behind_s)
@@ -155,11 +159,11 @@ async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch
 
 def pages_of(cluster: Groups, home: Path, *paths: str) -> list[str]:
     certs = cluster.tls().ca.parent
-    with dashboard(home / "dashboard.log", cluster.listen(), *options_of(certs, "admin")) as served:
-        visitor = Visitor(served.origin).log_in(token_of(certs, "admin"))
+    with dashboard(home / "dashboard.log", cluster.listen(), *options_of(certs, "admin")) as server:
+        visitor = Visitor(server.origin).log_in(token_of(certs, "admin"))
         replies = [visitor.get(path) for path in paths]
-    assert [one.status for one in replies] == [200] * len(paths), [one.text for one in replies]
-    return [one.text for one in replies]
+    assert [reply.status for reply in replies] == [200] * len(paths), [reply.text for reply in replies]
+    return [reply.text for reply in replies]
 
 
 @pytest.mark.full
@@ -167,29 +171,31 @@ async def test_the_dashboard_covers_all_groups(cluster: Groups, tmp_path: Path) 
     await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
     await until(lambda: all(cluster.sites[number].server.leader_state.archiver.timeline for number in (1, 2)))
     paths = ("/", "/nodes", "/volumes", "/sessions", "/sessions?volume=two", "/changelog?volume=two", "/backups", "/mirrors")
-    overview, nodes, volumes, sessions, of_two, changes, backups, _ = await asyncio.to_thread(
+    overview, nodes, volumes, sessions, filtered_sessions, changes, backups, _ = await asyncio.to_thread(
         pages_of, cluster, tmp_path, *paths
     )
     assert "all 2 Raft groups work" in overview
     assert "Busiest volume" in overview
     assert "Raft group 2" in nodes
     assert all(" one " in page and " two " in page for page in (volumes, backups))
-    assert ("1 to 2 of 2" in sessions, "1 to 1 of 1" in of_two) == (True, True)
+    assert ("1 to 2 of 2" in sessions, "1 to 1 of 1" in filtered_sessions) == (True, True)
     assert "in-two" in changes
 
 
-@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
-async def test_a_dead_group_costs_only_its_part_of_a_page(cluster: Groups, tmp_path: Path, dead: int, left: str) -> None:
+@pytest.mark.parametrize(("dead", "surviving"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
+async def test_the_dashboard_shows_the_other_groups_while_one_is_down(
+    cluster: Groups, tmp_path: Path, dead: int, surviving: str
+) -> None:
     await cluster.stop(dead)
-    paths = ("/", "/volumes", "/sessions", "/backups", f"/space?volume={left}", f"/changelog?volume={left}")
+    paths = ("/", "/volumes", "/sessions", "/backups", f"/space?volume={surviving}", f"/changelog?volume={surviving}")
     pages = await asyncio.to_thread(pages_of, cluster, tmp_path, *paths)
     assert "Only 1 of 2 Raft groups work" in pages[0]
-    assert all(f"Raft group {dead} does not answer" in page and re.search(rf"\b{left}\b", page) for page in pages)
-    assert all(f"in-{left}" in page for page in pages[-2:])
+    assert all(f"Raft group {dead} does not answer" in page and re.search(rf"\b{surviving}\b", page) for page in pages)
+    assert all(f"in-{surviving}" in page for page in pages[-2:])
 
 
 @pytest.mark.full
-async def test_a_group_that_hangs_costs_only_its_part_of_a_page(cluster: Groups, tmp_path: Path) -> None:
+async def test_the_dashboard_shows_the_other_groups_while_one_hangs(cluster: Groups, tmp_path: Path) -> None:
     await cluster.stop(2)
     host, _, port = cluster.listen(2, 1).rpartition(":")
     with socket.create_server((host, int(port))):
@@ -209,20 +215,20 @@ async def test_claims_with_their_own_volumes_spread_over_the_groups(cluster: Gro
     ):
         scene = Scene(cluster.sites[1], channel, None, tmp_path)
         secrets = scene.secret("admin")
-        made = [await scene.create(f"pvc-{n}", OWN_VOLUME | {"store": f"file://{store}"}, secrets=secrets) for n in "ab"]
-        volumes = [one for one in await cluster.admin(AdminClient.volumes) if one.name.startswith("csi-")]
-        assert {one.group for one in volumes} == {1, 2}
-        for one in made:
+        claims = [await scene.create(f"pvc-{n}", OWN_VOLUME | {"store": f"file://{store}"}, secrets=secrets) for n in "ab"]
+        volumes = [volume for volume in await cluster.admin(AdminClient.volumes) if volume.name.startswith("csi-")]
+        assert {volume.group for volume in volumes} == {1, 2}
+        for claim in claims:
             larger = {"required_bytes": 2 << 20}
-            await scene.call("ControllerExpandVolume", volume_id=one.volume_id, capacity_range=larger, secrets=secrets)
-            await scene.call("DeleteVolume", volume_id=one.volume_id, secrets=secrets)
+            await scene.call("ControllerExpandVolume", volume_id=claim.volume_id, capacity_range=larger, secrets=secrets)
+            await scene.call("DeleteVolume", volume_id=claim.volume_id, secrets=secrets)
         await service.close()
-    assert [one.name for one in await cluster.admin(AdminClient.volumes)] == ["one", "two"]
-    assert not [one for one in store.rglob("*") if one.is_file()]
+    assert [volume.name for volume in await cluster.admin(AdminClient.volumes)] == ["one", "two"]
+    assert not [entry for entry in store.rglob("*") if entry.is_file()]
 
 
 class Rollout:
-    """Kubernetes, whose StatefulSet has an old pod at the first look."""
+    """A fake Kubernetes API whose StatefulSet still has an old pod at the first query."""
 
     namespace = "keelfs"
 
@@ -236,7 +242,7 @@ class Rollout:
         return {"metadata": {"generation": 2}, "spec": {"replicas": 3}, "status": status}
 
 
-async def test_the_charts_job_adds_groups_when_the_old_pods_are_gone(cluster: Groups) -> None:
+async def test_the_helm_setup_job_adds_groups_only_after_the_rollout(cluster: Groups) -> None:
     kubernetes = Rollout(cluster)
     with connected(cluster, cluster.listen(1, 1)) as client:
         for _ in range(2):

@@ -41,12 +41,12 @@ async def move(cluster: Groups, group: int, *, replace_copy: bool = False) -> No
 @pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     ("path", "new_home"),
-    [((1, 2), 1), *[pytest.param(*one, marks=pytest.mark.full) for one in (((2,), 1), ((1,), 2), ((2, 1), 2))]],
+    [((1, 2), 1), *[pytest.param(*case, marks=pytest.mark.full) for case in (((2,), 1), ((1,), 2), ((2, 1), 2))]],
 )
-async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_one(
+async def test_a_restored_old_volume_does_not_displace_a_newer_one_of_the_same_name(
     tmp_path: Path, path: tuple[int, ...], new_home: int
 ) -> None:
-    """Invariant G2. `path`: the groups that the older volume has been in."""
+    """Invariant G2. `path` lists the groups that the older volume has been in."""
     async with groups(tmp_path, 2) as cluster:
         old, old_home = await cluster.create("a", path[0]), path[-1]
         await move(cluster, old_home)
@@ -55,15 +55,15 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
         new = await cluster.create("a", new_home)
         await restore(cluster, old_home)
         await until(lambda: catalog.is_outdated(cluster.sites[old_home].server.store, old.id))  # so it deletes no objects
-        for at in cluster.sites:
-            assert (await cluster.admin(lambda client: client.volume("a"), at=at)).id == new.id
-        assert [one.id for one in await cluster.admin(lambda client: client.volumes())] == [new.id]
+        for group in cluster.sites:
+            assert (await cluster.admin(lambda client: client.volume("a"), at=group)).id == new.id
+        assert [volume.id for volume in await cluster.admin(lambda client: client.volumes())] == [new.id]
         await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
         settings = await cluster.admin(lambda client: client.backup_settings())
-        made = await cluster.admin(lambda client: client.run_backup("a"))
+        backup = await cluster.admin(lambda client: client.run_backup("a"))
         await cluster.admin(lambda client: client.of_group(old_home).flush_backups())
         latest, earlier = Archive(LocalDir(tmp_path), settings.archive, settings.secret).volumes()
-        assert {one.uuid for one in (*latest, *earlier)} == {made.uuid} == {json.loads(new.settings_json)["uuid"]}
+        assert {entry.uuid for entry in (*latest, *earlier)} == {backup.uuid} == {json.loads(new.settings_json)["uuid"]}
         with pytest.raises(ClientError, match="another volume of that name"):
             await move(cluster, old_home, replace_copy=True)
 
@@ -93,7 +93,7 @@ async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path,
 
 
 @pytest.mark.full
-async def test_a_mount_outlasts_a_first_group_that_does_not_know_its_volume_yet(tmp_path: Path) -> None:
+async def test_a_mount_survives_while_a_restored_first_group_does_not_know_its_volume(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await save(cluster, 1)
         await cluster.create("a", 2)
@@ -113,7 +113,7 @@ async def test_a_mount_outlasts_a_first_group_that_does_not_know_its_volume_yet(
 
 
 @pytest.mark.full
-async def test_a_mount_leaves_a_copy_that_turns_out_to_be_outdated(tmp_path: Path) -> None:
+async def test_a_mount_switches_groups_if_its_copy_of_the_volume_is_outdated(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 1)
         await save(cluster, 1)

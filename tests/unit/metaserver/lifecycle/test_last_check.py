@@ -1,4 +1,4 @@
-"""What happens to a checkpoint between the leader's judgement and the commit of its removal."""
+"""Races between the leader's decision to remove a job's checkpoint and the commit of that removal."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.metaserver.fake_cluster import cluster
 
 
 class Site:
-    """A policy is due for the checkpoint c1, which has the file c1/sub/0."""
+    """A volume whose policy is due to remove the checkpoint c1, which contains the file c1/sub/0."""
 
     def __init__(self, nodes, peer, monkeypatch):
         self.log, self.leader, self.peer, self._monkeypatch = nodes.log, nodes.leader_state("n1"), peer, monkeypatch
@@ -67,8 +67,8 @@ class Site:
 @pytest.fixture
 async def site(tmp_path, monkeypatch):
     async with cluster(tmp_path, ("n1",)) as nodes:
-        await (made := Site(nodes, await nodes["n1"].peer(), monkeypatch)).fill()
-        yield made
+        await (new_site := Site(nodes, await nodes["n1"].peer(), monkeypatch)).fill()
+        yield new_site
         nodes.log.heal()
 
 
@@ -84,55 +84,55 @@ CHANGES = {
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_change_deep_inside_saves_a_checkpoint(site, when, change):
+async def test_a_change_deep_inside_a_checkpoint_cancels_its_removal(site, when, change):
     site.at_inspection(when, lambda: CHANGES[change](site))
     assert await site.run() == (0, {"changed": 1})
 
 
-async def test_a_change_elsewhere_does_not(site):
+async def test_a_change_outside_a_checkpoint_does_not_cancel_its_removal(site):
     site.at_inspection("after", lambda: site.mkdir(site.peer.root, b"logs"))
     assert await site.run() == (1, {})
 
 
-async def test_a_change_that_is_logged_but_not_applied_saves_a_checkpoint(site):
+async def test_a_logged_but_unapplied_change_cancels_a_checkpoints_removal(site):
     async def change():
         site.log.quorum = False
         await site.peer.send_requests(pb.Request(id=99, seq=99, fallocate=pb.Fallocate(ino=site.shard, length=9)))
         await until(lambda: site.log.pending)
 
     site.at_inspection("after", change)
-    running = asyncio.create_task(site.run())
+    pass_task = asyncio.create_task(site.run())
     await until(lambda: site.leader.writes._draining or len(site.log.pending) > 1)  # noqa: SLF001
     site.log.heal()
-    assert await running == (0, {"changed": 1})
+    assert await pass_task == (0, {"changed": 1})
 
 
-async def test_an_open_behind_the_walk_saves_a_checkpoint(site):
+async def test_an_open_after_the_inspection_cancels_a_checkpoints_removal(site):
     site.at_inspection("after", lambda: site.peer.read(open=pb.Open(ino=site.shard)))
     assert await site.run() == (0, {"open": 1})
 
 
-async def test_an_open_after_the_proposal_waits_for_its_outcome(site):
+async def test_an_open_waits_for_the_outcome_of_a_proposed_removal(site):
     site.log.quorum = False
-    running, removals = asyncio.create_task(site.run()), site.leader.leasing.admission.removals.active
+    pass_task, removals = asyncio.create_task(site.run()), site.leader.leasing.admission.removals.active
     await until(lambda: removals and removals[0].is_proposed)
     opening = asyncio.create_task(site.peer.read(open=pb.Open(ino=site.shard)))
     await until(lambda: removals[0].waiting_opens or site.log.waiting or opening.done())
     assert removals[0].waiting_opens
     site.log.heal()
-    assert (await running, (await opening).removed) == ((1, {}), True)
+    assert (await pass_task, (await opening).removed) == ((1, {}), True)
 
 
-async def test_no_step_reads_a_whole_checkpoint(site, monkeypatch):
+async def test_a_large_checkpoint_is_inspected_in_bounded_steps(site, monkeypatch):
     shards = {await site.add_shard(number) for number in range(1, 50)}
     decode, steps = codec.decode_inode, [set()]
     monkeypatch.setattr(codec, "decode_inode", lambda ino, value: steps[-1].add(ino) or decode(ino, value))
     monkeypatch.setattr(background_share, "WALK_S", -1)
     monkeypatch.setattr(background_share, "SHARE_MIN", 1)
     monkeypatch.setattr(expiry, "_ROUND_ENTRIES", 8)
-    running = asyncio.create_task(site.run())
-    while not running.done():
+    pass_task = asyncio.create_task(site.run())
+    while not pass_task.done():
         steps.append(set())
         await asyncio.sleep(0)
-    assert await running == (1, {})
+    assert await pass_task == (1, {})
     assert 0 < max(len(step & shards) for step in steps) <= 8

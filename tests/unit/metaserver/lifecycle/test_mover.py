@@ -64,7 +64,7 @@ class Site:
         await self.stub.SetPolicy(policy_pb2.SetPolicyRequest(volume="vol", path=b"d", policy=text))
 
     async def run(self, text: str = ARCHIVE) -> Any:
-        """Give the directory a policy and a pass, and return the report."""
+        """Set the directory's policy, run passes until one finds files to move, and return that pass's report."""
         await self.set_policy(text)
 
         async def with_due_files() -> Any:
@@ -81,7 +81,7 @@ class Site:
 
     async def states(self) -> list[tuple[str, str]]:
         reply = await self.stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"d/f"))
-        return [(one.name, one.state) for one in reply.classes]
+        return [(storage_class.name, storage_class.state) for storage_class in reply.classes]
 
     async def settled(self) -> None:
         await until(lambda: not list(self.harness.server.store.scan(keys.CLASS_CHANGE)), "the changes of class")
@@ -98,9 +98,9 @@ async def running(home: Path, s3: StrictS3, data: bytes = DATA, **settings: obje
         url = f"keel://{harness.listen}/vol"
         if is_new:
             settings = {"store": place(s3), "block_bytes": BLOCK, "trash_days": 1, **settings}
-            made = await harness.make_volume("vol", uid=os.geteuid(), **settings)
+            volume = await harness.make_volume("vol", uid=os.geteuid(), **settings)
             with closing(AdminClient(harness.admin, insecure=True)) as admin:
-                await asyncio.to_thread(take_ownership_at, admin, made)
+                await asyncio.to_thread(take_ownership_at, admin, volume)
             async with AsyncVolume(url, insecure=True, cache_size=0) as writer:
                 await writer.mkdir("d")
                 await writer.write_bytes("d/f", data)
@@ -136,7 +136,7 @@ async def test_a_copy_of_archived_data_can_be_read_and_a_clone_warns(
 
 
 @pytest.mark.full
-async def test_a_recall_continues_after_a_restart_and_the_next_pass_leaves_the_file(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_recall_survives_a_restart_and_the_next_pass_does_not_archive_again(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         assert (await site.run()).moved_bytes == len(DATA)
         assert await site.states() == [("GLACIER", "archived")]
@@ -172,7 +172,7 @@ async def test_the_next_leader_finishes_only_a_move_that_has_started(
 
 
 @pytest.mark.full
-async def test_the_store_decides_what_needs_a_recall_also_in_snapshots_and_the_trash(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_recall_finds_archived_objects_of_snapshots_and_trash_in_the_store(tmp_path: Path, s3: StrictS3) -> None:
     s3.bucket.restores_at_once = True
     async with running(tmp_path, s3) as site:
         await site.files.create_snapshot("d", "s")
@@ -186,7 +186,7 @@ async def test_the_store_decides_what_needs_a_recall_also_in_snapshots_and_the_t
             assert classes(s3).count("GLACIER") == archived
 
 
-async def test_a_file_that_is_deleted_halfway_leaves_no_change(tmp_path: Path, s3: StrictS3) -> None:
+async def test_deleting_a_file_during_its_move_clears_the_pending_class_change(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3, trash_days=0) as site:
         refuse_copies(s3, "_1_")
         await site.run()
@@ -195,7 +195,7 @@ async def test_a_file_that_is_deleted_halfway_leaves_no_change(tmp_path: Path, s
         await site.settled()
 
 
-async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_recall_reports_a_lost_block_and_restores_the_others(tmp_path: Path, s3: StrictS3) -> None:
     s3.bucket.restores_at_once = True
     async with running(tmp_path, s3) as site:
         await site.run()
@@ -208,7 +208,7 @@ async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path,
 
 
 @pytest.mark.full
-async def test_a_pass_learns_of_moves_that_the_state_has_missed(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_pass_records_class_changes_that_the_metadata_has_missed(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         s3.bucket.set_class("DEEP_ARCHIVE")
         assert list((await site.run()).not_moved) == [NotMoved.ELSEWHERE]
@@ -216,7 +216,7 @@ async def test_a_pass_learns_of_moves_that_the_state_has_missed(tmp_path: Path, 
         assert not s3.bucket.restores
 
 
-async def test_open_files_and_needed_snapshots_keep_data_readable(tmp_path: Path, s3: StrictS3) -> None:
+async def test_data_of_open_files_and_of_mounted_or_held_snapshots_is_not_archived(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         await site.files.mkdir("e")
         await site.files.rename("d/f", "e/f")
@@ -242,11 +242,13 @@ async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
     copying, whole = Holdings(own_store=True), Holdings(own_store=True, covers=("*",))
     async with running(tmp_path, s3) as site:
         background = site.leader.background
-        for index, held in ((1 << 40, copying), (1, whole), (1 << 40, whole._replace(incomplete=(1,)))):
-            await site.leader.followed_by.report("far", "far:1", 1, 1, held=held)
-            await site.leader.followed_by.report("far", "far:1", index, 1, held=held)
+        for index, holdings in ((1 << 40, copying), (1, whole), (1 << 40, whole._replace(incomplete=(1,)))):
+            await site.leader.followed_by.report("far", "far:1", 1, 1, held=holdings)
+            await site.leader.followed_by.report("far", "far:1", index, 1, held=holdings)
             await site.run()
-            await until(lambda: any(NotMoved.MIRROR in one.moves.not_moved for one in background.policies.reports[1].values()))
+            await until(
+                lambda: any(NotMoved.MIRROR in report.moves.not_moved for report in background.policies.reports[1].values())
+            )
         await site.set_policy(policy)
         await site.leader.followed_by.report("far", "far:1", 1 << 40, 1, held=whole)
         await until(lambda: not background.mover.of(1).planned_chunks)
@@ -275,7 +277,7 @@ async def planned(site: Site, policy: str, monkeypatch: pytest.MonkeyPatch) -> A
     await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
 
 
-async def test_a_snapshot_that_goes_after_the_pass_does_not_hide_a_clone(
+async def test_data_shared_with_a_clone_is_not_archived_after_a_snapshot_is_deleted(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, s3) as site:
@@ -325,20 +327,20 @@ async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Pat
 @asynccontextmanager
 async def hanging_move(site: Site, s3: StrictS3, part: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     """Start to archive the file. During the body, the store hangs in the copy of one block, whose key this yields."""
-    hanging, may_go_on = list[str](), threading.Event()
+    hanging_keys, resume = list[str](), threading.Event()
 
     def fault(call: Call) -> None:
         if "x-amz-copy-source" in call.fields and part in call.key:
-            hanging.append(call.key)
-            may_go_on.wait()
+            hanging_keys.append(call.key)
+            resume.wait()
 
     monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
     s3.fault = fault
     try:
         await site.run()
-        yield (await until(lambda: hanging, "the copy"))[0]
+        yield (await until(lambda: hanging_keys, "the copy"))[0]
     finally:
-        may_go_on.set()
+        resume.set()
 
 
 @pytest.mark.full
@@ -375,7 +377,7 @@ async def test_a_server_stops_while_its_move_hangs_and_a_recall_finds_the_late_c
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_gc_beside_a_move_takes_only_the_copy_of_a_deleted_block(
+async def test_gc_during_a_move_removes_only_the_copy_of_a_deleted_block(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, is_removed: bool
 ) -> None:
     async with running(tmp_path, s3, trash_days=0) as site:
@@ -393,7 +395,7 @@ async def test_gc_beside_a_move_takes_only_the_copy_of_a_deleted_block(
         assert not site.leader.failing_policies(1)
 
 
-async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: StrictS3) -> None:
+async def test_recall_and_preview_refuse_a_symbolic_link(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         await site.files.symlink("d", "link")
         with pytest.raises(grpc.RpcError, match="symbolic link"):
@@ -404,7 +406,7 @@ async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: 
 
 
 @pytest.mark.full
-async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:
+async def test_borrowed_foreign_and_imported_objects_are_not_moved(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         with closing(open_store(place(s3))) as store:
             sharing.declare(store, "vol", "ab", sharing.EVERY_SLICE)
@@ -415,13 +417,13 @@ async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Pat
             await site.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
             assert site.leader.failing_policies(1)
             store.put(ownership.record_key("vol"), [record])
-            store.put(min(one.key for one in store.list("vol/chunks/")), [bytes(REFERENCE_BYTES)])
+            store.put(min(info.key for info in store.list("vol/chunks/")), [bytes(REFERENCE_BYTES)])
         assert list((await site.run()).not_moved) == [NotMoved.IMPORTED]
         assert not s3.bucket.copies
 
 
 @pytest.mark.full
-async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_once(tmp_path: Path, s3: StrictS3) -> None:
+async def test_savings_use_the_compressed_size_which_is_fetched_only_once(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3, b"x" * len(DATA), compression="lz4") as site:
         assert list((await site.run()).not_moved) == [NotMoved.NO_SAVING]
         s3.seen.clear()
@@ -430,7 +432,7 @@ async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_
 
 
 @pytest.mark.parametrize("step", ["Mover.plan", "MovePlan.objection"])
-async def test_damage_shows_without_names_until_the_policy_is_replaced(
+async def test_a_policy_reports_damage_without_file_names_until_it_is_replaced(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     def damaged(*_: object) -> None:
@@ -449,7 +451,7 @@ async def test_damage_shows_without_names_until_the_policy_is_replaced(
         assert not site.leader.failing_policies(1)
 
 
-async def test_a_policy_needs_a_class_of_the_store_and_its_keys(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_move_policy_requires_a_valid_storage_class_and_store_credentials(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         with pytest.raises(grpc.RpcError, match="no class TAPE; choose"):
             await site.set_policy("move=TAPE unused=1d")

@@ -1,4 +1,4 @@
-"""The leader runs policies beside mounts. Their rule needs no clock."""
+"""The leader runs policies while mounts are active. The rule in these tests does not depend on the clock."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def set_policy(harness, path=b"", policy=KEEP):
 
 
 async def run(harness, path=b""):
-    """Run a policy. Returns how many entries it has removed, and those that it has skipped."""
+    """Run a policy. Return the number of removed entries, and the number of skipped entries by reason."""
     await ask(harness, "RunPolicies", volume="vol", path=path)
     (info,) = (await ask(harness, "ListPolicies", volume="vol", path=path)).policies
     assert invariants.check(harness.server.store) == []
@@ -55,7 +55,7 @@ async def run(harness, path=b""):
 
 
 async def checkpoints(harness, name=b"d", count=2):
-    """Make a directory with a policy and some files, and leave no session. Returns the files."""
+    """Create a directory with a policy and `count` files, close the session, and return the files' inode numbers."""
     peer, files = await harness.peer(), []
     top = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name, mode=0o755)))
     for number in range(count):
@@ -73,39 +73,43 @@ def is_expired(harness, ino):
 
 @pytest.fixture
 async def both(tmp_path):
-    """Mount `one` has made the checkpoints d/c1 and d/c2 under its leases."""
-    async with scene(tmp_path, trash_days=1) as made:
-        await set_policy(made.harness)
-        await made.one.mkdir("d")
+    """Two mounts, of which `one` has created the checkpoints d/c1 and d/c2 under its leases."""
+    async with scene(tmp_path, trash_days=1) as mounts:
+        await set_policy(mounts.harness)
+        await mounts.one.mkdir("d")
         for name in ("d/c1", "d/c2"):
-            await made.one.mkdir(name)
-            await made.one.write(f"{name}/f", b"data")
-            await made.one.mkdir(f"{name}/sub")
-            await made.one.write(f"{name}/sub/g", b"data")
-        assert await made.one.holds("d/c1")
-        yield made
+            await mounts.one.mkdir(name)
+            await mounts.one.write(f"{name}/f", b"data")
+            await mounts.one.mkdir(f"{name}/sub")
+            await mounts.one.write(f"{name}/sub/g", b"data")
+        assert await mounts.one.holds("d/c1")
+        yield mounts
 
 
 @pytest.mark.parametrize("path", ["d/c1/f", "d/c1/sub/g"])
-async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both, path):
+async def test_a_policy_skips_a_file_that_is_open_under_a_lease_until_it_is_closed(both, path):
     ino = await both.one.ino(path)
-    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    handle = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     assert await run(both.harness) == (0, {"open": 1})
-    await close(both.one.fs, ino, opened.fh)
+    await close(both.one.fs, ino, handle.fh)
     await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))
     assert await both.two.find("d/c1")
     assert await run(both.harness) == (1, {})
     await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
     for mount in (both.one, both.two):
-        await mount.meta.read(pb.Request(getattr=pb.GetAttr(ino=mount.fs.root)))  # it follows the invalidations
+        await mount.meta.read(pb.Request(getattr=pb.GetAttr(ino=mount.fs.root)))  # answered after the invalidations
         assert await mount.find("d/c1") is None
     async with line(both.harness) as call:
-        told = [(one.path, json.loads(one.details_json)) for one in await changes(call, volume="vol") if one.op == "expire"]
-    assert told == [("/d/c1", {"rule": KEEP})]
+        expiries = [
+            (change.path, json.loads(change.details_json))
+            for change in await changes(call, volume="vol")
+            if change.op == "expire"
+        ]
+    assert expiries == [("/d/c1", {"rule": KEEP})]
 
 
 @pytest.mark.parametrize("path", ["d/c2/f", "d/c1/sub/g"])
-async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monkeypatch, path):
+async def test_a_change_still_in_a_journal_cancels_a_checkpoints_removal(both, monkeypatch, path):
     remove = expiry.Expirer.remove
 
     async def after_a_change(*arguments):
@@ -123,32 +127,32 @@ async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both,
         await both.one.mkdir(path)
     await both.one.take("d/c3/sub")
     leader, sub = both.harness.server.leader_state, await both.one.ino("d/c3/sub")
-    inspect, seen = expiry.Expirer._inspect, []  # noqa: SLF001
+    inspect, observations = expiry.Expirer._inspect, []  # noqa: SLF001
 
     async def observed(*arguments):
-        seen.append(leader.leases.get(sub) is not None)
+        observations.append(leader.leases.get(sub) is not None)
         outcome = await inspect(*arguments)
-        seen.extend([leader.leases.get(sub) is None, leader.leasing.admission.is_changing(sub)])
+        observations.extend([leader.leases.get(sub) is None, leader.leasing.admission.is_changing(sub)])
         return outcome
 
     monkeypatch.setattr(expiry.Expirer, "_inspect", observed)
-    assert (await run(both.harness, b"d"), seen) == ((1, {}), [True] * 3)
+    assert (await run(both.harness, b"d"), observations) == ((1, {}), [True] * 3)
 
 
-async def test_a_cached_open_of_one_shard_saves_a_checkpoint(both):
-    ino, held = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
+async def test_a_cached_open_of_one_shard_cancels_a_checkpoints_removal(both):
+    ino, is_open = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
     await both.two.read("d/c1/sub/g")
-    await until(lambda: not held(ino))
+    await until(lambda: not is_open(ino))
     both.two.fs.cache.late_holds._after_s = 3600  # noqa: SLF001
     await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
-    assert not held(ino)
+    assert not is_open(ino)
     assert await run(both.harness) == (0, {"open": 1})
 
 
 @pytest.mark.parametrize("age", ["", " unmodified=1h"])
-async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_its_read(tmp_path, monkeypatch, age):
+async def test_a_recent_unreported_read_prevents_a_checkpoints_removal(tmp_path, monkeypatch, age):
     async with serving(tmp_path) as harness:
-        read, _, _ = await checkpoints(harness, count=3)
+        read_ino, _, _ = await checkpoints(harness, count=3)
         await set_policy(harness, b"d", "remove name=c* keep=1" + age)
         assert await run(harness, b"d") == (0, {})
         (info,) = (await ask(harness, "ListPolicies", volume="vol")).policies
@@ -156,9 +160,9 @@ async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_
         resources = type(harness.server.leader_state.background.mover.resources)
         cutoffs, peer = resources.cutoffs, await harness.peer()
         monkeypatch.setattr(resources, "cutoffs", lambda *arguments: cutoffs(*arguments).later(3601 * 10**9))
-        await peer.read(open=pb.Open(ino=read))
-        await peer.send(pb.ClientFrame(released=[read]))
-        await until(lambda: not harness.server.leader_state.tables.open_files.held(read))
+        await peer.read(open=pb.Open(ino=read_ino))
+        await peer.send(pb.ClientFrame(released=[read_ino]))
+        await until(lambda: not harness.server.leader_state.tables.open_files.held(read_ino))
         assert await run(harness, b"d") == (1, {"open": 1})
 
 
@@ -172,7 +176,7 @@ async def test_a_removed_checkpoint_frees_its_owners_quota(both):
     assert quotas.of_owner(store, top.volume, keys.USER, top.uid).files == 2
 
 
-async def test_a_refusal_shows_in_the_preview_the_last_pass_and_the_status(both):
+async def test_a_refused_removal_shows_in_the_preview_the_last_pass_and_the_status(both):
     await both.one.write("d/c1.json", b"sidecar")
     assert await run(both.harness) == (0, {"refused": 2})
     (info,) = (await ask(both.harness, "ListPolicies", volume="vol")).policies
@@ -185,7 +189,7 @@ async def test_a_refusal_shows_in_the_preview_the_last_pass_and_the_status(both)
 
 
 @pytest.mark.parametrize("only_deep_inside", [False, True])
-async def test_files_stay_while_their_leaseholder_is_unreachable(both, only_deep_inside):
+async def test_a_policy_skips_files_whose_leaseholder_is_unreachable(both, only_deep_inside):
     await both.one.sync()
     state, top = both.harness.server.leader_state, both.one.fs.root
     lease = state.leases.get(await both.one.ino("d/c1/sub"))
@@ -212,28 +216,28 @@ async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(b
 
 
 @pytest.mark.full
-async def test_a_new_leader_continues_once_it_knows_the_open_files(tmp_path, monkeypatch):
+async def test_a_new_leader_resumes_policies_once_it_knows_the_open_files(tmp_path, monkeypatch):
     async with cluster(tmp_path) as nodes:
-        held, *others, _ = await checkpoints(nodes["n1"], count=40)
+        open_ino, *others, _ = await checkpoints(nodes["n1"], count=40)
         old = (await nodes["n1"].peer()).attached
         monkeypatch.setattr(runner, "LOOK_S", 0.01)
         nodes.log.lead("n2")
         state = nodes["n2"].server.leader_state
         state.leases.drop_session(old.session)  # as after a lease period
         await until(lambda: state.background.policies.running)
-        peer = await nodes["n2"].peer(session=old.session, secret=old.secret, open_inodes=[held])
+        peer = await nodes["n2"].peer(session=old.session, secret=old.secret, open_inodes=[open_ino])
         await peer.lookup(b"d")
         await until(lambda: all(is_expired(nodes["n2"], ino) for ino in others))
-        assert not is_expired(nodes["n2"], held)
+        assert not is_expired(nodes["n2"], open_ino)
 
 
-async def test_a_policy_that_hangs_or_fails_holds_up_no_other_and_shows(tmp_path, monkeypatch):
+async def test_a_hanging_or_failing_policy_blocks_no_other_and_failures_are_reported(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness:
         hanging, broken, sound = [(await checkpoints(harness, name))[0] for name in (b"a", b"b", b"c")]
         remove, task = expiry.Expirer.remove, harness.server.leader_state.background.policies
 
         async def unreliable(self, policy, batch, report):
-            inodes = [one.entry.inode.ino for one in batch]
+            inodes = [candidate.entry.inode.ino for candidate in batch]
             assert broken not in inodes
             await (asyncio.Event().wait() if hanging in inodes else remove(self, policy, batch, report))
 
@@ -262,15 +266,15 @@ async def test_requested_passes_are_limited_and_leave_room_for_the_hourly_ones(t
 
         monkeypatch.setattr(expiry.Expirer, "remove", slow)
         for file in files:
-            asked = asyncio.create_task(task.run_now(file.volume, {file.parent}))
+            requested_pass = asyncio.create_task(task.run_now(file.volume, {file.parent}))
             await until(lambda: task.running)
-            await asyncio.wait([asked], timeout=0.05)
-            assert asked.cancel()
+            await asyncio.wait([requested_pass], timeout=0.05)
+            assert requested_pass.cancel()
         await asyncio.wait_for(task.start_due(), 30)
         await until(lambda: is_expired(harness, files[1].ino))
 
 
-async def test_a_preview_names_the_rule_that_comes_first_in_time(tmp_path):
+async def test_a_preview_names_the_rule_that_becomes_due_first(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         await checkpoints(harness, count=1)
         await set_policy(harness, b"d", "remove unmodified=6d; remove unmodified=1d name=c*; remove unmodified=1h name=x")
@@ -279,13 +283,13 @@ async def test_a_preview_names_the_rule_that_comes_first_in_time(tmp_path):
         assert (file.rule, round(file.in_s / 3600)) == ("remove unmodified=1d name=c*", 24)
 
 
-async def test_many_previews_delay_a_request_no_more_than_one(tmp_path, monkeypatch):
+async def test_concurrent_previews_take_at_most_one_step_per_loop_iteration(tmp_path, monkeypatch):
     steps = []
 
     def endless(*_):
-        own = object()
+        preview_id = object()
         while True:
-            steps.append(own)
+            steps.append(preview_id)
             yield None
 
     async with serving(tmp_path) as harness, line(harness) as call:

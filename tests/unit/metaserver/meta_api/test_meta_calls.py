@@ -18,10 +18,13 @@ ALICE, BOB = {"uid": 1000, "gid": 100}, {"uid": 1001, "gid": 101}
 
 def acl(text: str) -> list[api.AclEntry]:
     entries = [entry.split(":") for entry in text.split()]
-    return [api.AclEntry(tag=tag, id=int(who) if who else None, permissions=letters) for tag, who, letters in entries]
+    return [
+        api.AclEntry(tag=tag, id=int(qualifier) if qualifier else None, permissions=letters)
+        for tag, qualifier, letters in entries
+    ]
 
 
-async def test_names_are_made_moved_and_removed(meta: MetaCalls) -> None:
+async def test_files_and_directories_can_be_created_linked_renamed_and_removed(meta: MetaCalls) -> None:
     directory = (await meta.MkDir("/d")).attributes
     file = (await meta.Create("f", inode=directory.inode)).attributes
     assert (directory.type, directory.mode) == (api.FILE_TYPE_DIRECTORY, "0755")
@@ -68,14 +71,19 @@ async def test_names_need_not_be_utf8(meta: MetaCalls) -> None:
 
 async def test_setattr_changes_only_the_fields_that_are_set(site: Site, meta: MetaCalls) -> None:
     await meta.Create("f", mode="4755")
-    owned = (await meta.SetAttr("f", uid=7, gid=8)).attributes
-    assert (owned.uid, owned.gid, owned.mode) == (7, 8, "0755")
-    dated = (await meta.SetAttr("f", uid=0, mode="0", modify_time={"seconds": -(10**10), "nanos": 5})).attributes
-    assert (dated.uid, dated.gid, dated.mode, dated.access_time) == (0, 8, "0000", owned.access_time)
-    assert (dated.modify_time.seconds, dated.modify_time.nanos) == (-(10**10), 5)
+    after_chown = (await meta.SetAttr("f", uid=7, gid=8)).attributes
+    assert (after_chown.uid, after_chown.gid, after_chown.mode) == (7, 8, "0755")
+    after_touch = (await meta.SetAttr("f", uid=0, mode="0", modify_time={"seconds": -(10**10), "nanos": 5})).attributes
+    assert (after_touch.uid, after_touch.gid, after_touch.mode, after_touch.access_time) == (
+        0,
+        8,
+        "0000",
+        after_chown.access_time,
+    )
+    assert (after_touch.modify_time.seconds, after_touch.modify_time.nanos) == (-(10**10), 5)
 
     mount = await site.admin.peer()
-    await mount.change(setattr=pb.SetAttr(ino=dated.inode, valid=ops.SetAttrValid.ATIME, atime_s=1 << 60))
+    await mount.change(setattr=pb.SetAttr(ino=after_touch.inode, valid=ops.SetAttrValid.ATIME, atime_s=1 << 60))
     assert (await meta.GetAttr("f")).attributes.access_time.ToJsonString() == "9999-12-31T23:59:59Z"
 
 
@@ -91,7 +99,7 @@ async def test_a_listing_continues_across_changes(meta: MetaCalls) -> None:
     assert not rest.next_page_token
 
 
-async def test_extended_attributes(meta: MetaCalls) -> None:
+async def test_xattrs_can_be_set_read_listed_and_removed(meta: MetaCalls) -> None:
     await refused(meta.SetXattr("/", name="user.a", replace_only=True), errno.ENODATA)
     await meta.SetXattr("/", name="user.a", value=b"\0x", create_only=True)
     await refused(meta.SetXattr("/", name="user.a", create_only=True), errno.EEXIST)
@@ -132,11 +140,11 @@ async def test_the_callers_permissions_are_checked(meta: MetaCalls) -> None:
     await refused(meta.GetXattr("private", name="user.a", caller=ALICE), errno.EACCES)
     await refused(meta.SetAttr("private", mode="777", caller=ALICE), errno.EPERM)
     await refused(meta.SetAcl("private", caller=ALICE), errno.EPERM)
-    made = (await meta.Create("unsearchable/open/f", caller=ALICE | {"groups": range(1024)})).attributes
-    assert (made.uid, made.gid) == (1000, 100)
+    attributes = (await meta.Create("unsearchable/open/f", caller=ALICE | {"groups": range(1024)})).attributes
+    assert (attributes.uid, attributes.gid) == (1000, 100)
 
 
-async def test_hard_links_are_protected(meta: MetaCalls) -> None:
+async def test_linking_another_users_file_follows_protected_hardlinks(meta: MetaCalls) -> None:
     await meta.SetAttr("/", mode="777")
     for mode in ("644", "4666", "666"):
         await meta.Create(mode, mode=mode, caller=ALICE)
@@ -147,7 +155,7 @@ async def test_hard_links_are_protected(meta: MetaCalls) -> None:
     await refused(meta.Link("644", new_path="link", caller=BOB), errno.EEXIST)  # as in link(2), the new name comes first
 
 
-async def test_quotas_junctions_and_snapshots_apply(site: Site, meta: MetaCalls) -> None:
+async def test_meta_calls_respect_quotas_junctions_and_snapshots(site: Site, meta: MetaCalls) -> None:
     directory = (await meta.MkDir("d")).attributes.inode
     await meta.Create("d/f")
     await site.apply(ops.CreateSnapshot(directory, b"s", ops.ROOT))
@@ -175,7 +183,7 @@ async def test_a_junction_in_a_snapshot_is_an_empty_directory(site: Site, meta: 
         assert not (await meta.ReadDir(path, page_token=str(2**64 - 1))).entries
 
 
-async def test_a_caller_gains_no_privileges(meta: MetaCalls) -> None:
+async def test_an_unprivileged_caller_cannot_make_privileged_changes(meta: MetaCalls) -> None:
     await meta.SetAttr("/", mode="3777")
     assert (await meta.Create("f", mode="2777", caller=ALICE)).attributes.mode == "0777"
     assert (await meta.SetAttr("f", mode="2777", caller=ALICE)).attributes.mode == "0777"
@@ -197,7 +205,7 @@ async def test_a_caller_gains_no_privileges(meta: MetaCalls) -> None:
     await refused(meta.Rename(name, inode=await meta.inode(trash), new_path="g", caller=BOB), errno.EACCES)
 
 
-async def test_bad_arguments_cost_one_call(site: Site, meta: MetaCalls) -> None:
+async def test_invalid_arguments_fail_the_call_but_keep_the_session(site: Site, meta: MetaCalls) -> None:
     await meta.Create("f")
     [session] = site.server.leader_state.sessions
     base = "OWNER:: OWNING_GROUP:: OTHER:: "

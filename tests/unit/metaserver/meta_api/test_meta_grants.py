@@ -1,4 +1,4 @@
-"""A call gets what a mount with the same credentials would get, and no input gets more."""
+"""A Meta call has the same rights as a mount with the same credentials, whatever its input."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def _tree(meta: MetaCalls) -> None:
 
 
 @pytest.mark.parametrize("issuer", ["team", "admin"])
-async def test_a_confined_token_cannot_get_out(site: Site, meta: MetaCalls, issuer: str) -> None:
+async def test_a_confined_token_cannot_escape_its_directory(site: Site, meta: MetaCalls, issuer: str) -> None:
     await site.grant("team")
     await site.apply(ops.CreateSnapshot(await meta.inode("/"), b"s", ops.ROOT))
     trashed = (await meta.Create("teammate/removed")).attributes.inode
@@ -61,7 +61,9 @@ async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
 
 
 @pytest.mark.parametrize("event", ["wider grant", "moved to another grant", "replaced directory"])
-async def test_a_tokens_request_id_outlasts_its_grants_directory(site: Site, meta: MetaCalls, event: str) -> None:
+async def test_a_tokens_request_id_stays_valid_when_its_grants_directory_changes(
+    site: Site, meta: MetaCalls, event: str
+) -> None:
     await site.grant("team", path=b"team")
     async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
         inode = await token.inode("team/f")
@@ -108,7 +110,7 @@ async def test_calls_do_not_keep_a_snapshot_from_being_deleted(site: Site, meta:
         await refused(team.names("team/.snapshots/s"), errno.ENOENT)
 
 
-async def test_an_append_only_grant_only_adds(site: Site) -> None:
+async def test_an_append_only_grant_allows_creates_but_no_modifications(site: Site) -> None:
     await site.grant("team", path=b"team", mode=Mode.APPEND_ONLY)
     async with meta_calls(site.client("team")) as team:
         assert await team.Create("team/g", request_id="1") == await team.Create("team/g", request_id="1")
@@ -122,8 +124,8 @@ async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaC
     await site.grant("team", path=b"team", users=(1000, 1001), groups=(100,))
     await meta.MkDir("team/private", mode="770", caller={"uid": 1001, "gid": 7})
     async with meta_calls(site.client("team")) as team:
-        made = (await team.Create("team/g")).attributes
-        assert (made.uid, made.gid) == (1000, 100)
+        attributes = (await team.Create("team/g")).attributes
+        assert (attributes.uid, attributes.gid) == (1000, 100)
         await team.ReadDir("team/private", caller={"uid": 1001, "gid": 100})
         for caller in (None, {"uid": 0, "gid": 0}, {"uid": 1000, "gid": 7, "groups": [7]}):
             await refused(team.ReadDir("team/private", caller=caller), errno.EACCES)
@@ -131,7 +133,7 @@ async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaC
         assert (await team.Create("team/h", caller={"uid": 0, "gid": 0})).attributes.uid == 1000
 
 
-async def test_each_file_is_used_under_its_own_grant(site: Site, meta: MetaCalls) -> None:
+async def test_each_file_is_accessed_under_the_grant_that_covers_it(site: Site, meta: MetaCalls) -> None:
     await site.grant("team", path=b"team")
     await site.grant("team", path=b"teammate", mode=Mode.READ_ONLY)
     async with meta_calls(site.client("team")) as team:
@@ -161,28 +163,30 @@ _REFUSALS = ("refused", "denied", "request-id-reused")
 _NUMBERS = (*range(9), 2**31 - 1)
 
 
-def _random_fields(draw: random.Random, message: Any) -> dict[str, Any]:
+def _random_fields(rng: random.Random, message: Any) -> dict[str, Any]:
     def value(field: Any) -> Any:
         if field.message_type:
-            return _random_fields(draw, field.message_type)
+            return _random_fields(rng, field.message_type)
         if field.type in (field.TYPE_STRING, field.TYPE_BYTES):
-            text = draw.choice(_TEXTS)
+            text = rng.choice(_TEXTS)
             return text if field.type == field.TYPE_STRING else text.encode("latin-1")
         if field.type == field.TYPE_UINT64:
-            return draw.choice(_NUMBERS) | draw.choice((0, 0, 1, 0xFFFF)) << 48  # the upper bits select a snapshot
-        return True if field.type == field.TYPE_BOOL else draw.choice(_NUMBERS)
+            return rng.choice(_NUMBERS) | rng.choice((0, 0, 1, 0xFFFF)) << 48  # the upper bits select a snapshot
+        return True if field.type == field.TYPE_BOOL else rng.choice(_NUMBERS)
 
-    chosen = [field for field in message.fields if field.name in ("path", "new_path", "name") or draw.random() < 0.15]
-    return {field.name: [value(field), value(field)] if field.is_repeated else value(field) for field in chosen}
+    chosen_fields = [field for field in message.fields if field.name in ("path", "new_path", "name") or rng.random() < 0.15]
+    return {field.name: [value(field), value(field)] if field.is_repeated else value(field) for field in chosen_fields}
 
 
-async def test_random_requests_fail_cleanly_and_stay_inside(site: Site, meta: MetaCalls, budget: Budget) -> None:
+async def test_random_requests_fail_cleanly_and_change_nothing_outside_the_grant(
+    site: Site, meta: MetaCalls, budget: Budget
+) -> None:
     await site.grant("team", path=b"team")
     before = await meta.ReadDir("teammate", with_attributes=True)
     async with meta_calls(site.client("team")) as team:
-        for draw in map(random.Random, budget.seeds()):
+        for rng in map(random.Random, budget.seeds()):
             for method in api.DESCRIPTOR.services_by_name["Meta"].methods:
-                call = getattr(team, method.name)(**(fields := _random_fields(draw, method.input_type)))
+                call = getattr(team, method.name)(**(fields := _random_fields(rng, method.input_type)))
                 code, trailers = await call.code(), await call.trailing_metadata()
                 assert code == grpc.StatusCode.OK or trailers.get("keelfs-reason") in _REFUSALS, (method.name, fields)
     assert await meta.ReadDir("teammate", with_attributes=True) == before

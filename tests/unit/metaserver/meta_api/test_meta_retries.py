@@ -23,7 +23,7 @@ from tests.unit.metaserver.fake_cluster import cluster
 from tests.unit.metaserver.leased_scene import mount
 
 
-async def test_every_change_keeps_its_outcome_after_its_path_is_gone(site: Site, meta: MetaCalls) -> None:
+async def test_a_retried_change_returns_its_first_outcome_after_its_path_is_gone(site: Site, meta: MetaCalls) -> None:
     async def attempts() -> list[object]:
         return [
             await meta.MkDir("d", request_id="1"),
@@ -46,7 +46,7 @@ async def test_every_change_keeps_its_outcome_after_its_path_is_gone(site: Site,
     assert await meta.names() == ["moved"]
 
 
-async def test_a_failure_is_final_and_an_id_is_for_one_request(meta: MetaCalls) -> None:
+async def test_a_request_id_replays_its_failure_and_cannot_be_reused(meta: MetaCalls) -> None:
     first = await refused(meta.Create("d/f", request_id="1"), errno.ENOENT)
     await meta.MkDir("d")
     assert (await refused(meta.Create("d/f", request_id="1"), errno.ENOENT)).details() == first.details()
@@ -56,7 +56,7 @@ async def test_a_failure_is_final_and_an_id_is_for_one_request(meta: MetaCalls) 
     assert await meta.names("d") == []
 
 
-async def test_overlapping_attempts_take_effect_once(meta: MetaCalls) -> None:
+async def test_concurrent_attempts_with_one_request_id_take_effect_once(meta: MetaCalls) -> None:
     file = (await meta.Create("a")).attributes.inode
     await meta.Create("b")
     answers = await asyncio.gather(*[meta.Rename("a", new_path="b", exchange=True, request_id="1") for _ in range(8)])
@@ -89,7 +89,7 @@ async def test_a_retry_waits_until_no_mount_shows_the_old_state(site: Site, meta
     first = meta.Create("a/d/f", request_id="1")
     await slow.until(lambda: slow.notes)
     [change] = site.server.leader_state.tables.acknowledgements._changes.values()  # noqa: SLF001
-    await meta.Rename("a", new_path="moved")  # so that the retry fails on its way, where nothing holds it back
+    await meta.Rename("a", new_path="moved")  # the retry now fails during path lookup, where nothing delays it
     retry = meta.Create("a/d/f", request_id="1")
     await until(lambda: len(change.answers) == 2 or retry.done())
     assert not retry.done()
@@ -120,9 +120,9 @@ async def test_a_retry_waits_for_the_mounts_of_the_previous_leader(
 
 async def test_a_full_log_does_not_turn_a_success_into_a_failure(site: Site, meta: MetaCalls) -> None:
     first = await meta.MkDir("d", request_id="1")
-    full, soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
+    log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(site.server._replicator, "submit", lambda _payload, _hint, done: soon(done, full))  # noqa: SLF001
+        patched.setattr(site.server._replicator, "submit", lambda _payload, _hint, done: call_soon(done, log_full))  # noqa: SLF001
         assert "no space" in (await refused(meta.MkDir("d", request_id="1"), errno.EAGAIN)).details()
     assert await meta.MkDir("d", request_id="1") == first
 
@@ -137,32 +137,32 @@ async def test_the_leader_deletes_expired_receipts(site: Site, meta: MetaCalls, 
 
 
 @pytest.mark.full
-async def test_a_mirror_passes_changes_on_and_keeps_their_receipts_when_it_is_promoted(tmp_path: Path) -> None:
+async def test_a_mirror_forwards_changes_and_keeps_their_receipts_after_promotion(tmp_path: Path) -> None:
     async with sites(tmp_path, "far") as (source, mirror), meta_calls(source) as home, meta_calls(mirror) as far:
-        made = await far.MkDir("d", request_id="1")
+        first_reply = await far.MkDir("d", request_id="1")
         assert [session.is_stateless for session in source.server.leader_state.sessions] == [True]
         assert await far.names() == ["d"]
-        assert await far.MkDir("d", request_id="1") == await home.MkDir("d", request_id="1") == made
+        assert await far.MkDir("d", request_id="1") == await home.MkDir("d", request_id="1") == first_reply
         await equal(source, mirror)
         await source.server.stop()
         await until(lambda: not mirror.server.leader_state.tables.forwarded)
         await refused(far.MkDir("e", request_id="2"), errno.EAGAIN, "source-away")
         assert await far.names() == ["d"]
         await promote(mirror, force=True)
-        assert await far.MkDir("d", request_id="1") == made
+        assert await far.MkDir("d", request_id="1") == first_reply
         await far.MkDir("e", request_id="2")
 
 
 @pytest.mark.full
 async def test_receipts_move_with_their_volume(tmp_path: Path) -> None:
-    async with groups(tmp_path, 2) as both, meta_calls(both.sites[1].admin) as meta:
-        volume = await both.create("vol", 1)
-        made = await meta.MkDir("d", request_id="1")
-        async with both.sites[1].admin.admin_stub() as stub:
+    async with groups(tmp_path, 2) as nodes, meta_calls(nodes.sites[1].admin) as meta:
+        volume = await nodes.create("vol", 1)
+        first_reply = await meta.MkDir("d", request_id="1")
+        async with nodes.sites[1].admin.admin_stub() as stub:
             await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", group=2))
-        await until(lambda: not any(both.sites[1].server.store.scan(keys.RECEIPT)))
-        await until(lambda: not moves.is_frozen(both.sites[2].server.store, volume.id))
-        assert await meta.MkDir("d", request_id="1") == made
+        await until(lambda: not any(nodes.sites[1].server.store.scan(keys.RECEIPT)))
+        await until(lambda: not moves.is_frozen(nodes.sites[2].server.store, volume.id))
+        assert await meta.MkDir("d", request_id="1") == first_reply
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ async def test_receipts_move_with_their_volume(tmp_path: Path) -> None:
         ("Link", {"new_path": "second", "request_id": "1"}),
     ],
 )
-async def test_a_name_that_is_replaced_during_a_call_is_never_missing(
+async def test_a_name_replaced_during_a_call_gives_eagain_and_not_enoent(
     site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch, method: str, fields: dict[str, object]
 ) -> None:
     await site.admin.make_volume("no-trash", trash_days=0)

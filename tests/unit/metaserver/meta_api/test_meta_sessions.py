@@ -1,4 +1,4 @@
-"""The sessions of calls: they meet leases as mounts do, and leave nothing for which others must wait."""
+"""The stateless sessions of Meta calls respect leases as mounts do, and hold nothing that others must wait for."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _long_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "LEASE_S", 3600)  # these mounts send no heartbeats
 
 
-async def test_calls_share_a_session_that_holds_nothing(tmp_path: Path) -> None:
+async def test_meta_calls_share_one_session_without_watches_or_open_files(tmp_path: Path) -> None:
     async with serving(tmp_path, in_flight_max=2) as server, meta_calls(server) as meta:
         await asyncio.gather(*[meta.Create(f"f{number}") for number in range(20)])
         await meta.ReadDir("/", with_attributes=True)
@@ -38,7 +38,7 @@ async def test_calls_share_a_session_that_holds_nothing(tmp_path: Path) -> None:
         assert reads.results_kept(server.server.store, session.id) == 1
 
 
-async def test_an_idle_session_closes(site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_stateless_session_is_closed(site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "IDLE_S", 0.25)
     for name in "ab":
         await meta.Create(name)
@@ -66,12 +66,12 @@ async def test_a_stateless_session_may_not_cache(site: Site) -> None:
 
 async def test_a_client_cannot_open_a_stateless_session_to_forge_tickets(site: Site) -> None:
     await site.grant("team")
-    for relayed, why in ((False, "stateless"), (True, "role mirror")):
-        with pytest.raises(Disconnected, match=why):
+    for relayed, message in ((False, "stateless"), (True, "role mirror")):
+        with pytest.raises(Disconnected, match=message):
             await site.client("team").peer(stateless=True, relayed=relayed)
 
 
-async def test_an_idle_session_gives_way_at_the_servers_limit(tmp_path: Path) -> None:
+async def test_an_idle_stateless_session_is_evicted_at_the_session_limit(tmp_path: Path) -> None:
     async with serving(tmp_path, sessions_max=1) as server, meta_calls(server) as meta:
         await server.make_volume("other")
         await meta.GetAttr("/")
@@ -79,7 +79,7 @@ async def test_an_idle_session_gives_way_at_the_servers_limit(tmp_path: Path) ->
         await server.peer()
 
 
-async def test_calls_keep_neither_a_mount_out_nor_a_volume_in_use(site: Site) -> None:
+async def test_stateless_sessions_block_neither_a_mount_nor_destroying_the_volume(site: Site) -> None:
     await site.grant("team", sessions=1)
     async with meta_calls(site.client("team")) as team:
         await team.names()
@@ -94,7 +94,7 @@ async def test_calls_keep_neither_a_mount_out_nor_a_volume_in_use(site: Site) ->
 
 
 @pytest.mark.parametrize("by_inode", [False, True])
-async def test_a_leaseholders_unsent_file_is_found(tmp_path: Path, by_inode: bool) -> None:
+async def test_a_meta_call_finds_a_file_that_is_still_in_a_leaseholders_journal(tmp_path: Path, by_inode: bool) -> None:
     async with scene(tmp_path) as leased, meta_calls(leased.harness) as meta:
         holder = leased.mine
         ino = (await holder.change(allocate_ids=pb.AllocateIds(kind=INODE_IDS, count=1))).first_id

@@ -32,14 +32,18 @@ EAST, WEST = "file:///tmp/nowhere", "file:///tmp/west"
 async def fill(copy, store=WEST, only=(), **report):
     """Give a mirror its store, and report as its copying process would."""
     await until(lambda: copy.server.leader_state.is_mirror and not copy.server.leader_state.follower.source_report.trouble)
-    copying, at = copy.server.leader_state.copying, mirror.find(copy.server.store)
-    if at.store is None:
+    copying, position = copy.server.leader_state.copying, mirror.find(copy.server.store)
+    if position.store is None:
         await copying.set_store(store, only)
-    await copying.report(changelog_pb2.CopyReport(**{"store": store, "data_index": at.index, "data_ns": at.now_ns} | report))
+    await copying.report(
+        changelog_pb2.CopyReport(**{"store": store, "data_index": position.index, "data_ns": position.now_ns} | report)
+    )
 
 
 async def hand_over(source, copy, store=EAST, mirrors=1):
-    await until(lambda: sum(known.has_reported for known in source.server.leader_state.followed_by.described()) == mirrors)
+    await until(
+        lambda: sum(known_mirror.has_reported for known_mirror in source.server.leader_state.followed_by.described()) == mirrors
+    )
     async with mirror_stub(source) as stub:
         await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))
 
@@ -50,7 +54,7 @@ async def status(site):
 
 
 async def problems(site):
-    """The verdict's problems by kind, except that these clusters make no backups."""
+    """Return the health problems by kind, without `backup-missing`, because these clusters make no backups."""
     view = await asyncio.to_thread(cluster_view.look, [site.admin], lambda address: closing(AdminClient(address)))
     return {problem.kind: problem for problem in judge(view).problems if problem.kind != "backup-missing"}
 
@@ -60,28 +64,28 @@ def stores(site):
 
 
 def hold(monkeypatch, module, name):
-    """Make a step wait for the returned event."""
+    """Make the coroutine function `module.name` wait until the returned event is set."""
     released, step = asyncio.Event(), getattr(module, name)
 
-    async def held(*arguments):
+    async def delayed_step(*arguments):
         await released.wait()
         return await step(*arguments)
 
-    monkeypatch.setattr(module, name, held)
+    monkeypatch.setattr(module, name, delayed_step)
     return released
 
 
-async def test_roles_stores_and_further_mirrors_go_over_and_back(tmp_path):
+async def test_switchover_and_failback_swap_roles_and_stores_and_other_mirrors_follow(tmp_path):
     async with sites(tmp_path, "west", "third") as (east, west, third):
         await east.make_volume("other", store="file:///tmp/other")
-        at_home, next_slice = stores(east), numbers.counter(east.server.store, keys.NEXT_SLICE)
-        for old, new, kept, own in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
-            await fill(new, own)
-            await hand_over(old, new, kept, mirrors=2)
+        original_stores, next_slice = stores(east), numbers.counter(east.server.store, keys.NEXT_SLICE)
+        for old, new, old_store, new_store in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
+            await fill(new, new_store)
+            await hand_over(old, new, old_store, mirrors=2)
             await equal(new, old)
             await equal(new, third)
-            assert mirror.find(old.server.store).store.url == kept
-            assert stores(new) == (at_home if new is east else dict.fromkeys(at_home, WEST))
+            assert mirror.find(old.server.store).store.url == old_store
+            assert stores(new) == (original_stores if new is east else dict.fromkeys(original_stores, WEST))
             assert "still needs the other site's store" in (await status(new)).unfinished
             for volume in list(reads.volumes(new.server.store)):
                 await new.server.leader_state.writes.call(ops.SetVolume(volume.id, '{"far_store": ""}'))
@@ -126,7 +130,7 @@ async def test_new_leaders_complete_a_switchover_and_sessions_continue(tmp_path,
         assert ino_of(await resumed.change(seq=peer.seq, create=create)) == ino_of(first)
 
 
-async def test_a_mirror_does_not_take_over_from_a_source_that_has_taken_its_data_back(tmp_path, monkeypatch):
+async def test_a_mirror_does_not_take_over_after_the_source_has_reclaimed_ownership(tmp_path, monkeypatch):
     may_take_over = hold(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west):
         await fill(west)
@@ -139,7 +143,7 @@ async def test_a_mirror_does_not_take_over_from_a_source_that_has_taken_its_data
         assert not (await (await east.peer()).create(b"f")).errno
 
 
-async def test_a_takeover_that_is_logged_after_the_source_has_taken_its_data_back_is_fenced(tmp_path, monkeypatch):
+async def test_a_takeover_logged_after_the_source_reclaimed_ownership_is_fenced(tmp_path, monkeypatch):
     is_logging, may_log = asyncio.Event(), asyncio.Event()
 
     async def log_slowly(*arguments):
@@ -183,7 +187,7 @@ async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owne
             await equal(west, east)
 
 
-async def test_the_verdict_follows_the_steps(tmp_path, monkeypatch):
+async def test_health_reports_each_step_of_an_unfinished_switchover(tmp_path, monkeypatch):
     may_turn = hold(monkeypatch, new_source, "turn")
     async with sites(tmp_path, "west") as (east, west):
         await fill(west)
@@ -199,17 +203,19 @@ async def test_the_verdict_follows_the_steps(tmp_path, monkeypatch):
         assert "switchover-unfinished" not in await problems(east)
 
 
-async def test_the_new_owner_does_not_take_an_index_of_the_former_one_for_its_own(tmp_path):
+async def test_the_new_owner_does_not_mistake_the_former_owners_indexes_for_its_own(tmp_path):
     async with sites(tmp_path, "west") as (east, west):
         await east.server.leader_state.followed_by.report("third", "127.0.0.1:1", 10**6, 1)
         await fill(west)
         await hand_over(east, west, mirrors=2)
         await equal(west, east)
-        [third] = [known for known in west.server.leader_state.followed_by.described() if known.cluster == "third"]
+        [third] = [
+            known_mirror for known_mirror in west.server.leader_state.followed_by.described() if known_mirror.cluster == "third"
+        ]
         assert third.behind, "a revocation would count as copied there"
 
 
-async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monkeypatch):
+async def test_a_forced_promotion_during_a_switchover_fences_the_paused_source(tmp_path, monkeypatch):
     hold(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west):
         await fill(west)
@@ -221,7 +227,7 @@ async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monk
 
 
 @pytest.mark.parametrize(
-    ("store", "change", "why"),
+    ("store", "change", "message"),
     [
         ({"only": ("vol",)}, None, "without --only"),
         ({"store": EAST}, None, "both sites"),
@@ -233,12 +239,12 @@ async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monk
         ({}, ops.NoteMirror("silent", "127.0.0.1:1", 1, 1), "mirror forget silent"),
     ],
 )
-async def test_a_switchover_that_would_leave_something_behind_changes_nothing(tmp_path, store, change, why):
+async def test_an_unsafe_switchover_is_refused_without_fencing_the_source(tmp_path, store, change, message):
     async with sites(tmp_path, "west") as (east, west):
         if change is not None:
             await east.server.leader_state.writes.call(change)
         await fill(west, **store)
-        with pytest.raises(grpc.aio.AioRpcError, match=why):
+        with pytest.raises(grpc.aio.AioRpcError, match=message):
             await hand_over(east, west)
         assert succession.fence(east.server.store) is None
 
@@ -248,9 +254,9 @@ async def test_a_watch_fails_instead_of_skipping_the_changes_of_the_other_site(t
         watch = changelog_pb2_grpc.ChangelogStub(channel).Watch
         running = watch(changelog_pb2.WatchRequest(volume="vol", from_now=True), timeout=60)
         start = await running.read()
-        for old, new, kept, own in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
-            await fill(new, own)
-            await hand_over(old, new, kept)
+        for old, new, old_store, new_store in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
+            await fill(new, new_store)
+            await hand_over(old, new, old_store)
             await equal(new, old)
             await new.server.leader_state.writes.call(ops.SetVolume(1, '{"far_store": ""}'))
         resumed = watch(changelog_pb2.WatchRequest(volume="vol", after=start.index, digest=start.digest), timeout=60)

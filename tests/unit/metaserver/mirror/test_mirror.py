@@ -69,13 +69,13 @@ async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
             await equal(source, copy)
             await source.close_peers()
             await source.server.stop()
-            async with serving(home, volume=False, **address) as again:
-                peer = await again.peer()
+            async with serving(home, volume=False, **address) as restarted:
+                peer = await restarted.peer()
                 await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"after a restart", mode=0o755))
-                await equal(again, copy)
+                await equal(restarted, copy)
 
 
-async def test_a_mirror_forgets_reaped_orphans_and_leaves_changes_of_volumes_to_its_source(tmp_path):
+async def test_a_mirror_forgets_reaped_orphans_and_refuses_to_destroy_a_volume(tmp_path):
     async with serving(tmp_path / "home") as source:
         await source.make_volume("bare", trash_days=0)
         peer = await source.peer(volume="bare")
@@ -107,7 +107,7 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
         peer, other = await source.peer(), await source.peer(volume="other")
         copied(source, tmp_path / "away")
         copied(source, tmp_path / "part", 2)
-        async with serving(tmp_path / "away", volume=False) as copy, serving(tmp_path / "part", volume=False) as half:
+        async with serving(tmp_path / "away", volume=False) as copy, serving(tmp_path / "part", volume=False) as partial_mirror:
             assert (await peer.create(b"poison")).errno == errno.EIO
             assert (await peer.create(b"refused")).errno == errno.EROFS
             assert not (await other.create(b"free")).errno
@@ -119,31 +119,31 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
             before = source.server.leader_state
             async with source.admin_stub() as stub:
                 await stub.Repair(message)
-            await until(lambda: source.server.leader_state is not before)  # this ends the streams from before
-            again = await source.peer()
-            assert not (await again.create(b"taken")).errno
+            await until(lambda: source.server.leader_state is not before)  # the new leader state closes the old streams
+            new_peer = await source.peer()
+            assert not (await new_peer.create(b"taken")).errno
             other = await source.peer(volume="other")
             assert not (await other.create(b"free again")).errno
             await equal(source, copy)
-            await until(lambda: caught_up(half, source))
-            assert not mirror.find(half.server.store).halted
-            assert reads.lookup(half.server.store, other.root, b"free again").nlink == 1
+            await until(lambda: caught_up(partial_mirror, source))
+            assert not mirror.find(partial_mirror.server.store).halted
+            assert reads.lookup(partial_mirror.server.store, other.root, b"free again").nlink == 1
 
 
 @pytest.mark.full
 async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_path):
     """A proposal of the old leader is applied under the next one or lost. The new leader continues from the state."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     async with serving(tmp_path / "home") as source:
         peer = await source.peer()
         for name in ("n1", "n2"):
             copied(source, tmp_path / name)
         async with cluster(tmp_path, leader=None, volume=False) as copy:
-            copy.log.entries += [b""] * source.server.store.index_applied  # the log goes on after the copy
+            copy.log.entries += [b""] * source.server.store.index_applied  # the log continues after the copied state
             leaders = itertools.cycle(("n1", "n2"))
             for turn in range(12):
                 copy.log.quorum = True
-                copy.log.lead(next(leaders), keep=chance.random() < 0.7)
+                copy.log.lead(next(leaders), keep=rng.random() < 0.7)
                 await peer.create(b"before %d" % turn)
                 await equal(source, copy[copy.log.leader])
                 copy.log.quorum = False
@@ -157,7 +157,7 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
             assert len(copy.digests) == 1
 
 
-async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
+async def test_a_promoted_mirror_accepts_changes_as_soon_as_promote_returns(tmp_path, monkeypatch):
     """`keelfs mirror promote` adopts the objects next, which changes the volumes' settings."""
     monkeypatch.setattr(Writes, "wait_for_answers", lambda _: let_pass_async(0.5, "the new leadership begins late"))
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
@@ -166,7 +166,7 @@ async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_
         await admin.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"slices_from": 1}'))
 
 
-async def test_promotion(tmp_path):
+async def test_promotion_makes_the_mirror_writable_and_the_source_read_only(tmp_path):
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub:
         peer = await source.peer()
         await peer.create(b"theirs")
@@ -175,18 +175,18 @@ async def test_promotion(tmp_path):
         assert (status.is_mirror, status.trouble, status.halted) == (True, "", False)
         promoted = await promote(copy)
         assert (promoted.complete, promoted.epoch) == (True, 1)
-        refused = await peer.create(b"too late")
-        assert refused.errno == errno.EROFS
-        assert f"keel://{copy.listen}" in refused.detail
+        reply = await peer.create(b"too late")
+        assert reply.errno == errno.EROFS
+        assert f"keel://{copy.listen}" in reply.detail
         assert not (await stub.Status(changelog_pb2.MirrorStatusRequest())).is_mirror
-        mine = await copy.peer()
-        assert ino_of(await mine.create(b"mine")) > forks.APART
-        assert not (await mine.lookup(b"theirs")).errno
+        new_owner_peer = await copy.peer()
+        assert ino_of(await new_owner_peer.create(b"mine")) > forks.APART
+        assert not (await new_owner_peer.lookup(b"theirs")).errno
         with pytest.raises(grpc.aio.AioRpcError, match="is not a mirror"):
             await stub.Promote(changelog_pb2.PromoteRequest())
 
 
-async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, monkeypatch):
+async def test_a_planned_promotion_allows_the_source_more_than_a_lease_period(tmp_path, monkeypatch):
     timeouts_s, call = {}, OtherCluster.call
 
     def timed(self, method, request, *timeout_s):
@@ -202,25 +202,25 @@ async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, m
 
 
 @pytest.mark.full
-async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
-    async with sites(tmp_path, "one", "two") as (source, one, two):
+async def test_a_planned_promotion_loses_nothing_and_other_mirrors_follow_the_new_owner(tmp_path):
+    async with sites(tmp_path, "one", "two") as (source, new_owner, other_mirror):
         peer = await source.peer()
         await until(lambda: len(list(source.server.leader_state.followed_by.progress())) == 2)
-        made = 0
-        promotion = asyncio.create_task(promote(one))
-        while not (answer := await peer.create(b"f%d" % made)).errno:
-            made += 1
-        assert (answer.errno, one.listen in answer.detail) == (errno.EROFS, True)
+        created_count = 0
+        promotion = asyncio.create_task(promote(new_owner))
+        while not (answer := await peer.create(b"f%d" % created_count)).errno:
+            created_count += 1
+        assert (answer.errno, new_owner.listen in answer.detail) == (errno.EROFS, True)
         assert (await promotion).complete
-        mine = await one.peer()
-        assert not (await mine.lookup(b"f%d" % (made - 1))).errno
-        assert (await mine.lookup(b"f%d" % made)).errno == errno.ENOENT
-        assert not (await mine.create(b"after")).errno
-        await equal(one, two)
-        await until(lambda: one.server.leader_state.predecessor.fenced)
+        new_owner_peer = await new_owner.peer()
+        assert not (await new_owner_peer.lookup(b"f%d" % (created_count - 1))).errno
+        assert (await new_owner_peer.lookup(b"f%d" % created_count)).errno == errno.ENOENT
+        assert not (await new_owner_peer.create(b"after")).errno
+        await equal(new_owner, other_mirror)
+        await until(lambda: new_owner.server.leader_state.predecessor.fenced)
         async with source.admin_stub() as stub:
             status = await stub.Status(admin_pb2.StatusRequest())
-            assert (status.read_only, one.listen in status.read_only_reason) == (True, True)
+            assert (status.read_only, new_owner.listen in status.read_only_reason) == (True, True)
             with pytest.raises(grpc.aio.AioRpcError, match="was replaced"):
                 await stub.SlicesInUse(admin_pb2.SlicesInUseRequest()).read()
 
@@ -228,7 +228,7 @@ async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_th
 @pytest.mark.full
 @pytest.mark.parametrize("ahead", [False, True])
 async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_path, ahead):
-    """One mirror is promoted. `ahead`: the other mirror has records that the new owner never got."""
+    """One of two mirrors is promoted. If `ahead` is true, the other mirror has records that the new owner never received."""
     home = tmp_path / "home"
     async with serving(home) as source:
         addresses = {"listen": source.listen, "admin": source.admin}
@@ -242,32 +242,32 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
                 addresses[name] = {"listen": copy.listen, "admin": copy.admin}
         await peer.create(b"for nobody")
         await source.close_peers()
-    async with serving(tmp_path / "one", volume=False, **addresses.pop("one")) as one:
-        assert not (await promote(one)).complete
-        mine = await one.peer()
-        assert (await mine.lookup(b"for nobody")).errno == errno.ENOENT
-        assert not (await mine.create(b"new")).errno
-        async with serving(tmp_path / "two", volume=False, **addresses.pop("two")) as two:
+    async with serving(tmp_path / "one", volume=False, **addresses.pop("one")) as new_owner:
+        assert not (await promote(new_owner)).complete
+        new_owner_peer = await new_owner.peer()
+        assert (await new_owner_peer.lookup(b"for nobody")).errno == errno.ENOENT
+        assert not (await new_owner_peer.create(b"new")).errno
+        async with serving(tmp_path / "two", volume=False, **addresses.pop("two")) as other_mirror:
             if ahead:
-                async with mirror_stub(two) as stub:
+                async with mirror_stub(other_mirror) as stub:
                     with pytest.raises(grpc.aio.AioRpcError, match="create --replace"):
-                        await stub.Follow(changelog_pb2.FollowOwnerRequest(source=one.admin))
-                assert mirror.find(two.server.store).source == addresses["admin"]
+                        await stub.Follow(changelog_pb2.FollowOwnerRequest(source=new_owner.admin))
+                assert mirror.find(other_mirror.server.store).source == addresses["admin"]
             else:
-                await equal(one, two)
+                await equal(new_owner, other_mirror)
         async with serving(home, volume=False, **addresses) as source:
             stranger = await source.peer()
             assert (await stranger.create(b"too late")).errno == errno.EROFS
             assert not (await stranger.lookup(b"for nobody")).errno
             async with mirror_stub(source) as stub:
                 status = await stub.Status(changelog_pb2.MirrorStatusRequest())
-            assert (status.replaced_by, status.epoch) == (one.admin, 0)
+            assert (status.replaced_by, status.epoch) == (new_owner.admin, 0)
             assert source.server.store.index_applied > status.replaced_at > 0
-            await until(lambda: one.server.leader_state.predecessor.fenced)
+            await until(lambda: new_owner.server.leader_state.predecessor.fenced)
 
 
-async def test_a_mirror_that_is_still_starting_is_told_again_to_follow_the_new_owner(tmp_path, monkeypatch):
-    monkeypatch.setattr(promotion, "TELL_S", 0.01)
+async def test_the_new_owner_retries_its_follow_request_to_a_starting_mirror(tmp_path, monkeypatch):
+    monkeypatch.setattr(promotion, "NOTIFY_RETRY_S", 0.01)
     async with serving(tmp_path / "home") as source:
         for count, name in enumerate(("two", "one"), 1):  # in this order, so that the new owner is not behind
             copied(source, tmp_path / name)
@@ -276,13 +276,16 @@ async def test_a_mirror_that_is_still_starting_is_told_again_to_follow_the_new_o
                 await equal(source, copy)
                 if name == "two":
                     addresses = {"listen": copy.listen, "admin": copy.admin}
-    async with serving(tmp_path / "two", volume=False, **addresses) as two, serving(tmp_path / "one", volume=False) as one:
+    async with (
+        serving(tmp_path / "two", volume=False, **addresses) as other_mirror,
+        serving(tmp_path / "one", volume=False) as new_owner,
+    ):
         call, refusals = OtherCluster.call, []
 
         async def call_while_starting(self, method, *arguments):
             if method != "Follow" or refusals:
                 return await call(self, method, *arguments)
-            with mock.patch.object(two.server._leadership, "opened_s", None):  # noqa: SLF001
+            with mock.patch.object(other_mirror.server._leadership, "opened_s", None):  # noqa: SLF001
                 try:
                     return await call(self, method, *arguments)
                 except CallFailed as error:
@@ -290,19 +293,19 @@ async def test_a_mirror_that_is_still_starting_is_told_again_to_follow_the_new_o
                     raise
 
         monkeypatch.setattr(OtherCluster, "call", call_while_starting)
-        await promote(one, force=True)
-        await equal(one, two)
+        await promote(new_owner, force=True)
+        await equal(new_owner, other_mirror)
         assert refusals == ["starting"]
 
 
 async def test_a_promotion_whose_result_comes_late_is_not_reported_as_failed(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         answer = Writes._answer  # noqa: SLF001
-        monkeypatch.setattr(Writes, "_answer", lambda *given: asyncio.get_running_loop().call_later(0.2, answer, *given))
+        monkeypatch.setattr(Writes, "_answer", lambda *args: asyncio.get_running_loop().call_later(0.2, answer, *args))
         assert (await promote(copy, force=True)).epoch == 1
 
 
-async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_path):
+async def test_a_fenced_source_can_reclaim_ownership_if_its_mirror_never_took_over(tmp_path):
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(source) as home, mirror_stub(copy) as stub:
         for wrong in ("other", ""):
             with pytest.raises(grpc.aio.AioRpcError, match="not"):
@@ -322,7 +325,7 @@ async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_pat
 
 
 async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serves(tmp_path):
-    """The source's first leader had no majority when its mirror was promoted, so it could not log that."""
+    """The source's first leader had no majority when its mirror was promoted, so it could not log the fence."""
     async with cluster(tmp_path) as source:
         first = source["n1"]
         copied(first, tmp_path / "away")
@@ -337,42 +340,42 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
             assert source.leader_state("n2") is None
             await until(lambda: source.leader_state("n2"))
             peer = await source["n2"].peer()
-            refused = await peer.create(b"f")
-            assert (refused.errno, copy.listen in refused.detail) == (errno.EROFS, True)
+            reply = await peer.create(b"f")
+            assert (reply.errno, copy.listen in reply.detail) == (errno.EROFS, True)
             await until(lambda: copy.server.leader_state.predecessor.fenced)
             assert len(source.digests) == 1
 
 
-async def test_mirrors_that_do_not_answer_delay_the_source_only_briefly(tmp_path, monkeypatch):
-    monkeypatch.setattr(promotion, "ASK_S", 0.2)
+async def test_unresponsive_mirrors_delay_the_sources_start_only_briefly(tmp_path, monkeypatch):
+    monkeypatch.setattr(promotion, "QUERY_TIMEOUT_S", 0.2)
     home = tmp_path / "home"
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections and never answers
         async with serving(home) as source, mirror_stub(source) as stub:
-            where = ",".join(f"127.0.0.1:{port}" for port in (silent.getsockname()[1], 1))
-            await stub.Report(changelog_pb2.ReportRequest(cluster="gone", admins=where, index=1, now_ns=1))
+            addresses = ",".join(f"127.0.0.1:{port}" for port in (silent.getsockname()[1], 1))
+            await stub.Report(changelog_pb2.ReportRequest(cluster="gone", admins=addresses, index=1, now_ns=1))
         async with asyncio.timeout(20), serving(home, volume=False) as source:
             assert not (await (await source.peer()).create(b"f")).errno
 
 
 async def test_a_mount_notices_only_a_pause_when_its_mirror_is_promoted(tmp_path):
-    """Until then the source makes the mount's changes. Changes sent during the switch are made once, by the new owner."""
+    """Before the promotion, the source applies the mount's changes. The new owner applies those sent during it exactly once."""
     async with sites(tmp_path, "away") as (_, copy):
-        here = await copy.peer()
-        first = ino_of(await here.create(b"f", exclusive=True))
+        peer = await copy.peer()
+        first = ino_of(await peer.create(b"f", exclusive=True))
         promotion = asyncio.create_task(promote(copy))
 
         async def change():
             for number in itertools.count():
-                assert not (await here.create(b"f%d" % number, exclusive=True)).errno, "refused, instead of no answer"
+                assert not (await peer.create(b"f%d" % number, exclusive=True)).errno, "refused, instead of no answer"
 
         with pytest.raises(Disconnected):
             await change()
         assert (await promotion).complete
-        back = await copy.peer(session=here.attached.session, secret=here.attached.secret)
-        assert back.attached.resumed
-        for seq in (here.seq - 1, here.seq):  # the last one that was answered, and the one that was not
-            create = meta_pb2.Create(parent=back.root, name=b"f%d" % (seq - 2), mode=0o644, exclusive=True)
-            assert ino_of(await back.change(seq=seq, create=create)) >= first
+        resumed_peer = await copy.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert resumed_peer.attached.resumed
+        for seq in (peer.seq - 1, peer.seq):  # the last one that was answered, and the one that was not
+            create = meta_pb2.Create(parent=resumed_peer.root, name=b"f%d" % (seq - 2), mode=0o644, exclusive=True)
+            assert ino_of(await resumed_peer.change(seq=seq, create=create)) >= first
 
 
 @pytest.mark.full
@@ -382,7 +385,9 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
         peer = await source.peer()
 
         async def deletable():
-            return [one.slice for one in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions]
+            return [
+                deletion.slice for deletion in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions
+            ]
 
         ino = ino_of(await peer.create(b"f"))
         first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first_id
@@ -397,20 +402,22 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
         assert await deletable() == []
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
-            found = []
+            assigned_slices = []
 
-            async def takes():
-                found.extend(await deletable())
-                return found
+            async def take_deletes():
+                assigned_slices.extend(await deletable())
+                return assigned_slices
 
-            await until(takes)
-            assert found == [first]
+            await until(take_deletes)
+            assert assigned_slices == [first]
 
 
 @pytest.mark.full
-async def test_a_mirror_with_a_store_of_its_own(tmp_path):
-    """The copying process asks from a position on which data has arrived, and reports what it has copied. A mirror that lacks
-    data is promoted only by force."""
+async def test_a_mirror_with_its_own_store_tracks_copies_and_needs_force_if_behind(tmp_path):
+    """The copying process asks which slices have arrived since a position, and reports what it has copied.
+
+    A mirror that lacks data can be promoted only by force.
+    """
     async with (
         sites(tmp_path, "away") as (source, copy),
         mirror_stub(copy) as stub,
@@ -424,7 +431,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
             return await stub.Status(changelog_pb2.MirrorStatusRequest())
 
         peer = await source.peer()
-        made = ino_of(await peer.create(b"f"))
+        ino = ino_of(await peer.create(b"f"))
         await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=8))
         await equal(source, copy)
         with pytest.raises(grpc.aio.AioRpcError, match="credentials"):
@@ -432,8 +439,8 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///own"))
         begin = await arrived(0)
         assert (begin.missed, begin.store) == (True, "file:///own")
-        slices = [meta_pb2.NewSlice(slice=one, pos=100 * one, size=100, len=100) for one in (1, 2)]
-        await peer.change(commit_slices=meta_pb2.CommitSlices(ino=made, slices=slices))
+        slices = [meta_pb2.NewSlice(slice=number, pos=100 * number, size=100, len=100) for number in (1, 2)]
+        await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=slices))
         await equal(source, copy)
         index = mirror.find(copy.server.store).index
         new = await arrived(begin.position)
@@ -449,11 +456,13 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         with pytest.raises(grpc.aio.AioRpcError, match="store was changed"):
             await stub.Copied(changelog_pb2.CopyReport(store="file:///old", data_index=index))
         await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, pending_bytes=7))
-        told = await status()
-        assert (told.store, told.data_index, told.pending_bytes) == ("file:///own", index, 7)
+        mirror_status = await status()
+        assert (mirror_status.store, mirror_status.data_index, mirror_status.pending_bytes) == ("file:///own", index, 7)
         await equal(source, copy)  # all of this is in the mirror's own key
         await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, incomplete=[1]))
-        await until(lambda: any("vol" in one.lacks for one in source.server.leader_state.followed_by.described()))
+        await until(
+            lambda: any("vol" in known_mirror.lacks for known_mirror in source.server.leader_state.followed_by.described())
+        )
 
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()
@@ -468,19 +477,19 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
 
 
 async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(tmp_path, monkeypatch):
-    old, own = (LocalDir(tmp_path / name).url for name in ("old", "own"))
+    source_store, mirror_store = (LocalDir(tmp_path / name).url for name in ("old", "own"))
     async with sites(tmp_path, "copy") as (source, copy), mirror_stub(copy) as stub:
-        await ask(source, lambda client: client.set_backups(old, bytes(32)))
+        await ask(source, lambda client: client.set_backups(source_store, bytes(32)))
         await equal(source, copy)
-        await stub.SetStore(changelog_pb2.SetStoreRequest(url=own))
-        await promote(copy, force=True)  # and the command is killed
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url=mirror_store))
+        await promote(copy, force=True)  # as if the command were killed after this step
 
         def repeat(client):
             [problem, *_] = protection.problems(protection.of_status(client.status()))
-            assert f"`keelfs mirror promote` again, which moves them to {own}" in problem.advice
-            monkeypatch.setattr(commands, "asked", lambda *_: contextlib.nullcontext(client))
+            assert f"`keelfs mirror promote` again, which moves them to {mirror_store}" in problem.advice
+            monkeypatch.setattr(commands, "cluster_client", lambda *_: contextlib.nullcontext(client))
             commands.promote()
-            assert (client.status().backup.store, client.status().backup.intended_store) == (own, "")
+            assert (client.status().backup.store, client.status().backup.intended_store) == (mirror_store, "")
             with pytest.raises(ClientError, match="accepts writes already"):
                 commands.promote()
 
@@ -488,53 +497,57 @@ async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(t
 
 
 async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path):
-    async with sites(tmp_path, "one", "two") as (source, one, two), mirror_stub(one) as stub, mirror_stub(two) as other:
+    async with (
+        sites(tmp_path, "one", "two") as (source, new_owner, other_mirror),
+        mirror_stub(new_owner) as stub,
+        mirror_stub(other_mirror) as other_stub,
+    ):
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///one"))
-        await other.SetStore(changelog_pb2.SetStoreRequest(url="file:///two"))
-        with pytest.raises(grpc.aio.AioRpcError, match="never whole"):  # and the source goes on
+        await other_stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///two"))
+        with pytest.raises(grpc.aio.AioRpcError, match="first copy is unfinished"):  # the source stays writable
             await stub.Promote(changelog_pb2.PromoteRequest())
         assert not (await (await source.peer()).create(b"more")).errno
 
         async def copy_all():
-            while (at := mirror.find(one.server.store)) is not None:
-                told = changelog_pb2.CopyReport(store="file:///one", data_index=at.index, data_ns=at.now_ns)
+            while (position := mirror.find(new_owner.server.store)) is not None:
+                report = changelog_pb2.CopyReport(store="file:///one", data_index=position.index, data_ns=position.now_ns)
                 with contextlib.suppress(grpc.aio.AioRpcError):
-                    await stub.Copied(told)
+                    await stub.Copied(report)
                 await let_pass_async(0.01, "between reports")
 
         copying = asyncio.create_task(copy_all())
-        await until(lambda: mirror.find(one.server.store).store.whole)
-        assert (await promote(one)).complete
+        await until(lambda: mirror.find(new_owner.server.store).store.whole)
+        assert (await promote(new_owner)).complete
         await copying
-        await equal(one, two)
-        [volume] = reads.volumes(two.server.store)
+        await equal(new_owner, other_mirror)
+        [volume] = reads.volumes(other_mirror.server.store)
         assert json.loads(volume.settings_json)["store"] == "file:///one"
         assert "far_store" not in volume.settings_json
-        assert mirror.find(two.server.store).store.url == "file:///two"
+        assert mirror.find(other_mirror.server.store).store.url == "file:///two"
 
 
-async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
-    """Its versions are not its log indexes."""
+async def test_a_promoted_mirrors_changelog_does_not_mark_new_changes_as_unchanged(tmp_path):
+    """After a promotion, the new owner's versions differ from its log indexes."""
     async with sites(tmp_path, "away") as (_, copy):
         await promote(copy)
         peer, after = await copy.peer(), copy.server.store.index_applied
         await peer.create(b"new")
-        async with channel(copy.admin, copy.credentials) as opened, asyncio.timeout(60):
-            stub = changelog_pb2_grpc.ChangelogStub(opened)
+        async with channel(copy.admin, copy.credentials) as grpc_channel, asyncio.timeout(60):
+            stub = changelog_pb2_grpc.ChangelogStub(grpc_channel)
             request = changelog_pb2.WatchRequest(volume="vol", after=after, once=True)
-            unchanged = [one.unchanged async for told in stub.Watch(request) for one in told.changes]
+            unchanged = [change.unchanged async for batch in stub.Watch(request) for change in batch.changes]
         assert unchanged
         assert not any(unchanged)
 
 
-async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
+async def test_a_mirror_reports_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
         await until(lambda: "silent for too long" in copy.server.leader_state.follower.source_report.trouble)
 
 
 async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
-    """Both would say that the mirror lacks nothing, while it gets none of the new changes."""
+    """Following or reporting would suggest that the mirror is up to date, although it receives none of the new changes."""
     monkeypatch.setattr(progress_reports, "REPORT_S", 0.01)
     async with serving(tmp_path / "home"):
         pass
@@ -547,5 +560,5 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
             copied(lost, tmp_path / "away", address=source.admin)
             async with serving(tmp_path / "away", volume=False) as copy:
                 await until(lambda: copy.server.leader_state.follower.source_report.needs_copy)
-                known = source.server.leader_state.followed_by
-                await until(lambda: all(one.silent_ms > 300 for one in known.described()))
+                followed_by = source.server.leader_state.followed_by
+                await until(lambda: all(known_mirror.silent_ms > 300 for known_mirror in followed_by.described()))

@@ -22,15 +22,17 @@ pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures
 
 
 async def readers(harness):
-    """How many others read the changelog of this server."""
-    async with channel(harness.admin, harness.credentials) as opened:
-        return (await changelog_pb2_grpc.ChangelogStub(opened).Stat(changelog_pb2.StatRequest())).readers
+    """Return the number of readers of this server's changelog."""
+    async with channel(harness.admin, harness.credentials) as grpc_channel:
+        return (await changelog_pb2_grpc.ChangelogStub(grpc_channel).Stat(changelog_pb2.StatRequest())).readers
 
 
 @contextlib.asynccontextmanager
 async def chain(tmp_path, *, address=""):
-    """A source, a mirror of it, and a second mirror through the first; all have the same state. `address`: where the second
-    mirror looks for the source, if not at its real address."""
+    """Yield a source, its mirror, and a second mirror that follows through the first, all with the same state.
+
+    If `address` is set, the second mirror uses it instead of the source's real address.
+    """
     async with serving(tmp_path / "home") as source:
         peer = await source.peer()
         copied(source, tmp_path / "middle")
@@ -47,13 +49,13 @@ async def chain(tmp_path, *, address=""):
 @pytest.mark.full
 async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
-        here, there = await last.peer(), await source.peer()
+        mirror_peer, source_peer = await last.peer(), await source.peer()
         strong = await last.peer(consistency=meta_pb2.STRONG)
         for number in range(30):
-            made = ino_of(await here.create(b"f%d" % number, exclusive=True))
-            assert ino_of(await there.lookup(b"f%d" % number)) == made
-            assert not (await here.lookup(b"f%d" % number)).errno
-            await there.create(b"g%d" % number)
+            ino = ino_of(await mirror_peer.create(b"f%d" % number, exclusive=True))
+            assert ino_of(await source_peer.lookup(b"f%d" % number)) == ino
+            assert not (await mirror_peer.lookup(b"f%d" % number)).errno
+            await source_peer.create(b"g%d" % number)
             assert not (await strong.lookup(b"g%d" % number)).errno
         await equal(source, last)
         assert (await readers(source), await readers(middle)) == (1, 1)
@@ -62,8 +64,11 @@ async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
             assert (status.source, status.through, status.trouble) == (source.admin, middle.admin, "")
             assert status.source_cluster == source.server.cluster_id
             assert status.source_index <= source.server.store.index_applied  # in the source's numbers, not in the mirror's
-            known = {one.cluster: one.through for one in (await home.List(changelog_pb2.ListMirrorsRequest())).mirrors}
-            assert known == {middle.server.cluster_id: "", last.server.cluster_id: middle.admin}
+            upstreams = {
+                known_mirror.cluster: known_mirror.through
+                for known_mirror in (await home.List(changelog_pb2.ListMirrorsRequest())).mirrors
+            }
+            assert upstreams == {middle.server.cluster_id: "", last.server.cluster_id: middle.admin}
 
 
 @pytest.mark.full
@@ -78,8 +83,10 @@ async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
         for number in range(5):
             await peer.create(b"f%d" % number)
         await equal(source, middle)
-        reached = mirror.find(middle.server.store).index
-        await until(lambda: any(one.index >= reached for one in followed_by.progress()))  # the middle one has reported
+        middle_index = mirror.find(middle.server.store).index
+        await until(
+            lambda: any(position.index >= middle_index for position in followed_by.progress())
+        )  # the middle one has reported
         assert followed_by.needed_ns() <= since_ns
 
 
@@ -88,18 +95,20 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
         peer = await source.peer()
         await peer.create(b"f")
         await equal(source, last)
-        wanted = mirror.find(last.server.store).index
-        known = source.server.leader_state.followed_by.progress
-        await until(lambda: {one.cluster: one.index for one in known()}.get(last.server.cluster_id, 0) >= wanted)
-        assert last.server.leader_state.reports.trouble  # of the source itself
+        last_index = mirror.find(last.server.store).index
+        progress = source.server.leader_state.followed_by.progress
+        await until(
+            lambda: {position.cluster: position.index for position in progress()}.get(last.server.cluster_id, 0) >= last_index
+        )
+        assert last.server.leader_state.reports.trouble  # direct reports to the source fail
         request = changelog_pb2.ReportRequest(cluster="c", admins="a:1", index=1, now_ns=1, source_cluster="another source")
         async with mirror_stub(middle) as stub:
             with pytest.raises(grpc.aio.AioRpcError, match="a mirror itself"):
                 await stub.Report(request)
 
 
-async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_path):
-    """The last mirror hears the middle one all the time, and must not take that for a sign of the source."""
+async def test_the_last_mirror_can_be_promoted_when_only_the_source_is_down(tmp_path):
+    """The last mirror keeps hearing from the middle one, and must not conclude that the source is alive."""
     async with chain(tmp_path) as (source, middle, last):
         await source.close_peers()
         await source.server.stop()
@@ -110,8 +119,8 @@ async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_pat
 
 
 @pytest.mark.full
-async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tmp_path, monkeypatch):
-    monkeypatch.setattr(follower, "ASIDE_S", 1.0)
+async def test_the_last_mirror_follows_the_source_directly_if_the_middle_one_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr(follower, "FALLBACK_S", 1.0)
     async with chain(tmp_path) as (source, middle, last):
         peer = await source.peer()
         addresses = {"listen": middle.listen, "admin": middle.admin}
@@ -122,8 +131,8 @@ async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tm
         assert await readers(source) == 1
         with Proxy(int(source.admin.rpartition(":")[2])) as link:
             copied(source, tmp_path / "again", address=f"127.0.0.1:{link.port}")
-            async with serving(tmp_path / "again", volume=False, **addresses) as again:
-                await until(lambda: readers(again))
+            async with serving(tmp_path / "again", volume=False, **addresses) as new_middle:
+                await until(lambda: readers(new_middle))
                 await peer.create(b"with it")
                 await equal(source, last)
                 await asyncio.to_thread(link.off)
@@ -134,8 +143,8 @@ async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tm
 @pytest.mark.full
 async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
-        here = await last.peer()
-        await here.create(b"f")
+        mirror_peer = await last.peer()
+        await mirror_peer.create(b"f")
         await equal(source, middle)
         await source.close_peers()
         await source.server.stop()
@@ -143,10 +152,10 @@ async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_pat
         await equal(middle, last)
         assert not mirror.find(last.server.store).through
         await until(lambda: last.server.leader_state.source.cluster == middle.server.cluster_id)
-        back = await last.peer(session=here.attached.session, secret=here.attached.secret)
-        assert back.attached.resumed
-        back.seq = here.seq
-        assert ino_of(await back.create(b"again")) > forks.APART
+        resumed_peer = await last.peer(session=mirror_peer.attached.session, secret=mirror_peer.attached.secret)
+        assert resumed_peer.attached.resumed
+        resumed_peer.seq = mirror_peer.seq
+        assert ino_of(await resumed_peer.create(b"again")) > forks.APART
         assert not (await (await middle.peer()).lookup(b"again")).errno
 
 

@@ -1,10 +1,12 @@
-"""A source, its mirror, and one that follows through that mirror, all real servers in this process, while any is restarted and
-the links to the source are cut, with changes under way everywhere. Checked against a model of one directory:
+"""Random faults in a chain of a source, its mirror and a mirror of that mirror.
 
- - each change happens once, wherever it was asked for;
- - what a mount reads is what the directory was at one moment, which never goes back and is not before the mount's own changes;
- - a strong read is the newest state;
- - in the end the mirrors' states are the source's, byte for byte, and after the promotion of one both go on from there.
+All three are real servers in this process. While changes are in flight, any of them may be restarted, and the links to the
+source may be cut. The results are checked against a model of one directory:
+
+- each change happens once, at whichever site it was requested;
+- a read shows the directory as it was at one moment, which is no earlier than the mount's previous read or its own changes;
+- a strong read shows the newest state;
+- in the end, the mirrors' states equal the source's byte for byte, and both mirrors continue after one is promoted.
 
 A seed repeats a run's decisions, but not its timing.
 """
@@ -34,7 +36,7 @@ ROOT = 2
 
 
 class Site:
-    """A server that can be restarted where it was."""
+    """A server that can be restarted with the same directory and addresses."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -47,7 +49,7 @@ class Site:
         self._addresses |= {"listen": self.harness.listen, "admin": self.harness.admin}
 
     async def move_behind(self, clients: Proxy, admin: Proxy) -> None:
-        """Let other sites reach it through these links only."""
+        """Restart the server so that other sites reach it only through these proxies."""
         self._addresses |= {
             "advertise_client": f"127.0.0.1:{clients.port}",
             "advertise_admin": f"127.0.0.1:{admin.port}",
@@ -60,12 +62,12 @@ class Site:
 
 
 class Mount:
-    """A session: it attaches anew when its stream ends, and says again what had no answer."""
+    """A session that reattaches when its stream ends, and resends the unanswered request."""
 
     def __init__(self, site: Site, **attach: Any) -> None:
         self.site = site
         self.strong = "consistency" in attach
-        self.seen = 0  # the moment of the model that it has read, or made
+        self.last_moment = 0  # the latest moment of the model that this mount has read or created
         self._attach = attach
         self._peer: Peer | None = None
         self._seq = 0
@@ -97,51 +99,51 @@ class Model:
     def __init__(self) -> None:
         self.moments: list[frozenset[bytes]] = [frozenset()]
 
-    async def change(self, mount: Mount, chance: random.Random) -> None:
-        """One at a time. Whoever reads meanwhile may see it or not."""
-        now, name = self.moments[-1], b"f%d" % chance.randrange(12)
-        wanted, at = 0, len(self.moments)
-        if name in now and chance.random() < 0.6:
+    async def change(self, mount: Mount, rng: random.Random) -> None:
+        """Create or remove a random name. Only one change may be in flight, and a concurrent read may or may not see it."""
+        now, name = self.moments[-1], b"f%d" % rng.randrange(12)
+        expected_errno, moment = 0, len(self.moments)
+        if name in now and rng.random() < 0.6:
             self.moments.append(now - {name})
-            got = await mount.change(unlink=meta_pb2.Unlink(parent=ROOT, name=name))
+            response = await mount.change(unlink=meta_pb2.Unlink(parent=ROOT, name=name))
         else:
-            wanted = errno.EEXIST if name in now else 0
+            expected_errno = errno.EEXIST if name in now else 0
             self.moments.append(now | {name})
-            got = await mount.change(create=meta_pb2.Create(parent=ROOT, name=name, mode=0o644, exclusive=True))
-        assert got.errno == wanted, (name, got)
-        mount.seen = at
+            response = await mount.change(create=meta_pb2.Create(parent=ROOT, name=name, mode=0o644, exclusive=True))
+        assert response.errno == expected_errno, (name, response)
+        mount.last_moment = moment
 
-    async def look(self, mount: Mount) -> None:
+    async def check_listing(self, mount: Mount) -> None:
         newest = len(self.moments) - 1
-        got = await mount.read(readdir=meta_pb2.ReadDir(ino=ROOT))
-        assert not got.errno, got
-        names = frozenset(entry.name for entry in got.entries)
-        since = newest if mount.strong else mount.seen
-        found = next((at for at in range(since, len(self.moments)) if self.moments[at] == names), None)
-        assert found is not None, f"{sorted(names)} was not the directory at any moment since {since} of {newest}"
-        mount.seen = found
+        response = await mount.read(readdir=meta_pb2.ReadDir(ino=ROOT))
+        assert not response.errno, response
+        names = frozenset(entry.name for entry in response.entries)
+        since = newest if mount.strong else mount.last_moment
+        matching = next((moment for moment in range(since, len(self.moments)) if self.moments[moment] == names), None)
+        assert matching is not None, f"{sorted(names)} was not the directory at any moment since {since} of {newest}"
+        mount.last_moment = matching
 
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=60)
-async def test_whatever_breaks_between_a_source_and_its_mirror(
+async def test_mirrors_stay_consistent_through_random_restarts_and_partitions(
     tmp_path_factory: pytest.TempPathFactory, budget: Budget
 ) -> None:
     for seed in budget.seeds():
         await run(tmp_path_factory.mktemp("round"), random.Random(seed), steps=20 * (1 + seed % 2))
 
 
-async def run(tmp_path: Path, chance: random.Random, steps: int) -> None:
+async def run(tmp_path: Path, rng: random.Random, steps: int) -> None:
     source, copy, far = Site(tmp_path / "home"), Site(tmp_path / "away"), Site(tmp_path / "far")
     try:
-        await work(source, copy, far, tmp_path, chance, steps)
+        await work(source, copy, far, tmp_path, rng, steps)
     finally:
         await far.stop()
         await copy.stop()
         await source.stop()
 
 
-async def work(source: Site, copy: Site, far: Site, tmp_path: Path, chance: random.Random, steps: int) -> None:
+async def work(source: Site, copy: Site, far: Site, tmp_path: Path, rng: random.Random, steps: int) -> None:
     model = Model()
     await source.start(volume=True)
     ports = [int(address.rpartition(":")[2]) for address in (source.harness.listen, source.harness.admin)]
@@ -155,12 +157,12 @@ async def work(source: Site, copy: Site, far: Site, tmp_path: Path, chance: rand
         mounts = [Mount(source), Mount(copy), Mount(copy), Mount(far)]
         mounts += [Mount(site, consistency=meta_pb2.STRONG) for site in (copy, far)]
         for mount in mounts:
-            await model.change(mount, chance)
+            await model.change(mount, rng)
         for _ in range(steps):
-            mount = chance.choice(mounts)
-            changing = asyncio.create_task(model.change(mount, chance))
-            await let_pass_async(chance.random() * 0.005, "the fault hits any step of the change")
-            match chance.randrange(12):
+            mount = rng.choice(mounts)
+            changing = asyncio.create_task(model.change(mount, rng))
+            await let_pass_async(rng.random() * 0.005, "the fault hits any step of the change")
+            match rng.randrange(12):
                 case 0:
                     await source.stop()
                     await source.start()
@@ -173,18 +175,18 @@ async def work(source: Site, copy: Site, far: Site, tmp_path: Path, chance: rand
                 case 3:
                     await asyncio.to_thread(link.off)
                     await asyncio.to_thread(clients.off)
-                    others = [one for one in mounts if one is not mount and not one.strong]
-                    await model.look(chance.choice(others))
+                    others = [other for other in mounts if other is not mount and not other.strong]
+                    await model.check_listing(rng.choice(others))
                     await asyncio.to_thread(clients.on)
                     await asyncio.to_thread(link.on)
             await changing
-            for one in mounts:
-                await model.look(one)
+            for client in mounts:
+                await model.check_listing(client)
         for site in (copy, far):
             await equal(source.harness, site.harness)
         await source.stop()
         async with mirror_stub(copy.harness) as stub:
             await stub.Promote(changelog_pb2.PromoteRequest(force=True))
-        for one in mounts[1:]:
-            await model.change(one, chance)
-            await model.look(one)
+        for client in mounts[1:]:
+            await model.change(client, rng)
+            await model.check_listing(client)

@@ -21,8 +21,10 @@ from tests.unit.metaserver.feed_reader import feed, records
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-def part(harness, *chosen):
-    """The state that belongs to these volumes, or to no volume. The counters may be older at a mirror."""
+def partial_state(harness, *chosen):
+    """Return the state of the chosen volumes and the state outside all volumes, without the counters, which may lag at a
+    mirror.
+    """
     store = MemoryStore()
     for key, value in state_of(harness).items():
         if key[:1] != keys.COUNTER:
@@ -31,14 +33,14 @@ def part(harness, *chosen):
     return dict(store.full_scan())
 
 
-async def part_equal(source, copy, *chosen):
+async def assert_volumes_equal(source, copy, *chosen):
     """Wait until the mirror has caught up. Then the chosen volumes must not differ, and there must be no others."""
     await until(lambda: caught_up(copy, source))
-    assert part(copy, *chosen) == part(source, *chosen)
+    assert partial_state(copy, *chosen) == partial_state(source, *chosen)
     assert {volume.id for volume in reads.volumes(copy.server.store)} == set(chosen)
 
 
-async def busy(peer, name: bytes, count: int = 40) -> None:
+async def churn(peer, name: bytes, count: int = 40) -> None:
     """Create files, and remove every other one."""
     for number in range(count):
         await peer.create(name + b"%d" % number)
@@ -47,27 +49,27 @@ async def busy(peer, name: bytes, count: int = 40) -> None:
 
 
 @pytest.mark.full
-async def test_one_volume_of_three(tmp_path):
+async def test_a_mirror_of_one_volume_skips_the_changes_of_the_others(tmp_path):
     home, away = tmp_path / "home", tmp_path / "away"
     async with serving(home) as source:
         others = [await source.make_volume(name) for name in ("second", "third")]
         peer = await source.peer()
-        strangers = [await source.peer(volume=name) for name in ("second", "third")]
-        await asyncio.gather(busy(peer, b"before"), *[busy(one, b"x") for one in strangers])
+        other_peers = [await source.peer(volume=name) for name in ("second", "third")]
+        await asyncio.gather(churn(peer, b"before"), *[churn(other, b"x") for other in other_peers])
         chosen = reads.volume_by_name(source.server.store, "vol").id
-        assert chosen not in [one.id for one in others]
+        assert chosen not in [volume.id for volume in others]
         copied(source, away, chosen)
-        await asyncio.gather(busy(peer, b"between"), *[busy(one, b"y") for one in strangers])
+        await asyncio.gather(churn(peer, b"between"), *[churn(other, b"y") for other in other_peers])
         async with serving(away, volume=False) as copy:
-            await part_equal(source, copy, chosen)
+            await assert_volumes_equal(source, copy, chosen)
             writer = await copy.peer()
             strong = await copy.peer(consistency=meta_pb2.STRONG)
-            await asyncio.gather(busy(writer, b"here"), busy(peer, b"there"), *[busy(one, b"z") for one in strangers])
-            made = ino_of(await writer.create(b"last", exclusive=True))
-            assert ino_of(await peer.lookup(b"last")) == made
-            await strangers[0].create(b"skipped by the mirror")
-            assert ino_of(await strong.lookup(b"last")) == made  # after the mirror has reached the index of the skipped entry
-            await part_equal(source, copy, chosen)
+            await asyncio.gather(churn(writer, b"here"), churn(peer, b"there"), *[churn(other, b"z") for other in other_peers])
+            ino = ino_of(await writer.create(b"last", exclusive=True))
+            assert ino_of(await peer.lookup(b"last")) == ino
+            await other_peers[0].create(b"skipped by the mirror")
+            assert ino_of(await strong.lookup(b"last")) == ino  # after the mirror has reached the index of the skipped entry
+            await assert_volumes_equal(source, copy, chosen)
             with pytest.raises(Disconnected, match="there is no volume 'second' here"):
                 await copy.peer(volume="second")
             async with mirror_stub(copy) as stub:
@@ -75,21 +77,21 @@ async def test_one_volume_of_three(tmp_path):
                 assert (list(status.volumes), status.trouble) == (["vol"], "")
                 with pytest.raises(grpc.aio.AioRpcError, match="has only vol, and cannot be promoted"):
                     await stub.Promote(changelog_pb2.PromoteRequest(force=True))
-        await asyncio.gather(busy(peer, b"while it was down"), busy(strangers[0], b"while it was down"))
+        await asyncio.gather(churn(peer, b"while it was down"), churn(other_peers[0], b"while it was down"))
         async with serving(away, volume=False) as copy:
-            await part_equal(source, copy, chosen)
+            await assert_volumes_equal(source, copy, chosen)
             assert list(invariants.check(copy.server.store)) == []
 
 
-async def test_no_mirror_can_follow_through_one_with_some_volumes(tmp_path):
-    """It would miss records."""
+async def test_a_partial_mirror_cannot_be_the_source_of_another_mirror(tmp_path):
+    """The second mirror would miss the records of the other volumes."""
     away = tmp_path / "away"
     async with serving(tmp_path / "home") as source:
         copied(source, away, 1)
-        async with serving(away, volume=False) as copy, channel(copy.admin, copy.credentials) as opened:
+        async with serving(away, volume=False) as copy, channel(copy.admin, copy.credentials) as admin_channel:
             request = changelog_pb2.FollowRequest(source_cluster=mirror.find(copy.server.store).cluster, after=1)
             with pytest.raises(grpc.aio.AioRpcError, match="only some of its source's volumes"):
-                await changelog_pb2_grpc.ChangelogStub(opened).Follow(request).read()
+                await changelog_pb2_grpc.ChangelogStub(admin_channel).Follow(request).read()
 
 
 @pytest.mark.full
@@ -97,13 +99,13 @@ async def test_an_entry_has_operations_of_one_volume_even_if_two_are_busy(tmp_pa
     async with serving(tmp_path) as source, feed(source) as stub:
         await source.make_volume("second")
         peers = [await source.peer(volume=name) for name in ("vol", "second") for _ in range(4)]
-        await asyncio.gather(*[busy(peer, b"%d-" % number, 20) for number, peer in enumerate(peers)])
-        found = {1: 0, 2: 0}
+        await asyncio.gather(*[churn(peer, b"%d-" % number, 20) for number, peer in enumerate(peers)])
+        ops_per_volume = {1: 0, 2: 0}
         for record in await records(stub, source.server.store.index_applied - 1):  # the leader's no-op has no record
             entry = log_format.decode_entry(record.index, record.payload)
             sessions = {item.session for item in entry.items if item.session}
             assert {reads.session(source.server.store, number).volume for number in sessions} <= {entry.volume}
             assert bool(record.counters) == entry.switched
             if sessions:
-                found[entry.volume] += len(entry.items)
-        assert found == {1: 120, 2: 120}
+                ops_per_volume[entry.volume] += len(entry.items)
+        assert ops_per_volume == {1: 120, 2: 120}

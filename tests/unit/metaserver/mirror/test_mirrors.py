@@ -1,4 +1,4 @@
-"""known_mirrors.py: what the source keeps for whom, with clocks of the test's."""
+"""Tests of known_mirrors.py with a fake clock: what the source retains for each mirror."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ HOUR = 3600
 
 
 class Source:
-    """A log in which each entry is applied at once, one a second of its own clock."""
+    """A fake source that applies each entry at once. The test advances its clock, `now_s`."""
 
     def __init__(self):
         self.store = MemoryStore()
         self.now_s = 100
         self.index = 0
         self.notes = 0
-        self.begin()
+        self.elect_leader()
 
-    def begin(self):
-        """Another node leads."""
+    def elect_leader(self):
+        """Start with empty in-memory state, as a new leader does."""
         config = Mock(mirror_retention_s=HOUR)
         self.mirrors = Mirrors(
             Mock(config=config, store=self.store, clock=lambda: self.now_s, last_record=lambda: self.index), self
@@ -56,9 +56,9 @@ class Source:
     def create(self, name, settings="{}"):
         return self.apply(ops.CreateVolume(name, settings, 0, 0, 0o777)).first
 
-    async def hear_all(self, index=0, at_s=0, **held):
-        """A mirror whose own store gets all volumes, and has their data up to this entry, or else up to the last."""
-        holdings = positions.Holdings(own_store=True, covers=(positions.ALL,))._replace(**held)
+    async def report_full_copy(self, index=0, at_s=0, **overrides):
+        """Report as a mirror whose own store has the data of all volumes up to entry `index` (by default the last entry)."""
+        holdings = positions.Holdings(own_store=True, covers=(positions.ALL,))._replace(**overrides)
         await self.mirrors.report("m", "host:1", index or self.index, int((at_s or self.now_s) * 10**9), held=holdings)
 
     def loss_s(self, volume):
@@ -67,8 +67,8 @@ class Source:
     def write(self):
         self.apply(ops.AllocateIds(ops.INODE_IDS, 1))
 
-    async def hear(self, name="m", behind=0):
-        """A mirror that lacks the last `behind` entries, one a second."""
+    async def report_position(self, name="m", behind=0):
+        """Report as a mirror that lags by `behind` entries, at one entry per second."""
         return await self.mirrors.report(name, "host:1", max(self.index - behind, 1), int((self.now_s - behind) * 10**9))
 
     @property
@@ -81,119 +81,119 @@ class Source:
         self.mirrors.look()
 
 
-async def test_the_slowest_mirror_says_what_is_kept():
+async def test_the_slowest_mirror_determines_the_retention():
     source = Source()
     source.write()
     assert source.needed_s is None
-    await source.hear("fast")
+    await source.report_position("fast")
     for _ in range(20):
         source.now_s += 1
         source.write()
-    await source.hear("slow", behind=5)
-    await source.hear("fast")
-    assert source.now_s - 6 < source.needed_s < source.now_s - 5  # another entry may be of the same time
+    await source.report_position("slow", behind=5)
+    await source.report_position("fast")
+    assert source.now_s - 6 < source.needed_s < source.now_s - 5  # another entry may have the same timestamp
     await source.mirrors.forget("slow")
     assert source.needed_s == source.now_s
     await source.mirrors.forget("fast")
     assert source.needed_s is None
 
 
-async def test_a_mirror_costs_the_log_an_entry_once_in_a_while_and_an_idle_one_none():
+async def test_mirror_positions_are_logged_periodically_and_not_while_idle():
     source = Source()
     source.write()
     for _ in range(1000):
         source.write()
-        await source.hear("one")
-        await source.hear("two")
+        await source.report_position("one")
+        await source.report_position("two")
         source.now_s += 1
     assert source.notes <= 2 * (1000 / NOTE_S + 1)
     before = source.notes
     for _ in range(1000):
-        await source.hear("one")
-        await source.hear("two")
+        await source.report_position("one")
+        await source.report_position("two")
         source.now_s += 1
     assert source.notes <= before + 4
 
 
-async def test_a_new_leader_keeps_what_the_one_before_did():
+async def test_a_new_leader_keeps_the_retention_of_its_predecessor():
     source = Source()
     source.write()
-    await source.hear()
+    await source.report_position()
     needed_s = source.needed_s
     source.now_s += 5
     source.write()
-    source.begin()
+    source.elect_leader()
     assert source.needed_s <= needed_s
-    [known] = source.mirrors.progress()
-    assert known.silent_s is None
-    await source.hear()
+    [progress] = source.mirrors.progress()
+    assert progress.silent_s is None
+    await source.report_position()
     assert source.needed_s == source.now_s
 
 
-async def test_a_mirror_that_stays_away_loses_its_retention_and_gets_it_back():
+async def test_an_absent_mirror_loses_its_retention_until_it_catches_up():
     source = Source()
     source.write()
-    assert await source.hear()
+    assert await source.report_position()
     source.now_s += HOUR + 1
     source.write()
     source.pass_time(0)
-    assert source.needed_s is not None  # it may only not have heard yet
+    assert source.needed_s is not None  # the mirror may simply not have received the entry yet
     source.pass_time(GRACE_S + 1)
     assert source.mirrors.lapsed == ["m"]
     assert source.needed_s is None
-    assert not await source.hear(behind=1 + HOUR)
-    await source.hear()
+    assert not await source.report_position(behind=1 + HOUR)
+    await source.report_position()
     source.pass_time(1)
-    assert await source.hear()
+    assert await source.report_position()
     assert source.needed_s > HOUR
 
 
-async def test_a_mirror_of_an_idle_source_lacks_nothing():
+async def test_a_mirror_of_an_idle_source_keeps_its_retention():
     source = Source()
     source.write()
-    await source.hear()
+    await source.report_position()
     for _ in range(50):
         source.pass_time(HOUR)
     assert source.mirrors.lapsed == []
-    source.write()  # and what comes then is news to it
+    source.write()  # the idle time does not count against the mirror after this change either
     source.pass_time(1)
-    await source.hear()
+    await source.report_position()
     source.pass_time(GRACE_S + 1)
     assert source.mirrors.lapsed == []
 
 
-async def test_the_idle_time_before_a_change_is_no_lag():
+async def test_idle_time_before_a_change_does_not_count_as_lag():
     source = Source()
     source.write()
-    await source.hear()
+    await source.report_position()
     source.now_s += HOUR
-    await source.hear()
+    await source.report_position()
     source.now_s += 2
     source.write()
-    assert [one.lag_ms for one in source.mirrors.described()] == [2000]
+    assert [status.lag_ms for status in source.mirrors.described()] == [2000]
 
 
-async def test_a_new_leader_does_not_take_a_dead_mirror_for_a_current_one():
+async def test_a_new_leader_does_not_consider_a_dead_mirror_up_to_date():
     source = Source()
     source.create("v")
-    await source.hear_all()
+    await source.report_full_copy()
     source.now_s += 168 * HOUR
-    source.begin()
+    source.elect_leader()
     source.now_s += 3
     assert source.loss_s("v") >= 168 * HOUR
-    await source.hear_all()
+    await source.report_full_copy()
     assert source.loss_s("v") == 0
 
 
 async def test_the_changes_during_a_mirrors_first_copy_count_as_missing():
     source = Source()
     source.create("v")
-    began = source.index, source.now_s
+    copy_start = source.index, source.now_s
     source.now_s += HOUR
     source.write()
-    await source.hear_all(covers=())  # it has all metadata
+    await source.report_full_copy(covers=())  # the mirror has all metadata, but no data yet
     source.now_s += 1
-    await source.hear_all(*began)
+    await source.report_full_copy(*copy_start)
     assert source.loss_s("v") >= HOUR
 
 
@@ -202,13 +202,13 @@ async def test_a_loaded_volume_is_covered_only_once_the_mirror_has_its_data():
     source.create("v")
     volume = source.apply(ops.BeginLoad("loaded", "{}", "dump", 10, ())).first
     assert not source.apply(log_format.load_nodes(volume, 0, Batch(nodes=[Node(mode=0o40755)]).SerializeToString())).errno
-    await source.hear_all()
+    await source.report_full_copy()
     before = source.index, source.now_s
     source.now_s += 5
     assert not source.apply(ops.FinishLoad(volume, 1, 1)).errno
-    await source.hear_all(*before)
+    await source.report_full_copy(*before)
     assert (source.loss_s("v"), source.loss_s("loaded")) == (pytest.approx(5, abs=0.01), None)
-    await source.hear_all()
+    await source.report_full_copy()
     assert source.loss_s("loaded") == 0
     while source.store.get(keys.volume(volume)) is not None:
         assert not source.apply(ops.DestroyVolume(volume, 10)).errno
@@ -219,11 +219,11 @@ async def test_a_mirror_does_not_cover_lost_blocks_or_data_that_was_imported_in_
     source = Source()
     source.create("sound")
     source.create("imported", '{"store": "s3://b", "sources": ["s3://lake/p"]}')
-    await source.hear_all(incomplete=(source.create("damaged"),))
+    await source.report_full_copy(incomplete=(source.create("damaged"),))
     assert [source.loss_s(name) is None for name in ("sound", "imported", "damaged")] == [False, True, True]
-    source.begin()
+    source.elect_leader()
     assert source.loss_s("damaged") is None
-    await source.hear_all(incomplete=(positions.EVERY_VOLUME,))
+    await source.report_full_copy(incomplete=(positions.EVERY_VOLUME,))
     assert source.loss_s("sound") is None
 
 
@@ -236,7 +236,7 @@ async def test_the_list_of_a_mirrors_volumes_is_bounded(covers):
 @pytest.mark.parametrize(
     ("cluster", "where"), [("", "h:1"), ("x" * 65, "h:1"), ("a\n", "h:1"), ("é", "h:1"), ("a", ""), ("a", "h" * 5000)]
 )
-async def test_what_names_no_cluster_is_refused(cluster, where):
+async def test_a_report_with_an_invalid_cluster_name_or_address_is_refused(cluster, where):
     source = Source()
     with pytest.raises(FsError):
         await source.mirrors.report(cluster, where, 1, 1)
@@ -246,13 +246,13 @@ async def test_what_names_no_cluster_is_refused(cluster, where):
 async def test_the_number_of_mirrors_is_bounded():
     source = Source()
     for number in range(positions.MIRRORS_MAX):
-        await source.hear(f"m{number}")
+        await source.report_position(f"m{number}")
     with pytest.raises(FsError, match="forget"):
-        await source.hear("one more")
+        await source.report_position("one more")
     assert len(list(source.mirrors.progress())) == positions.MIRRORS_MAX
 
 
-async def test_the_time_of_the_state_bounds_what_a_mirror_says():
+async def test_a_mirrors_reported_time_is_capped_at_the_time_of_the_state():
     source = Source()
     source.write()
     await source.mirrors.report("m", "h:1", 10**9, 1 << 62)

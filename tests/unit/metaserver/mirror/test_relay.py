@@ -26,63 +26,63 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 @pytest.mark.full
 async def test_a_change_at_a_mirror_is_made_at_the_source_and_seen_at_both(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
-        there, here = await source.peer(), await copy.peer()
+        source_peer, mirror_peer = await source.peer(), await copy.peer()
         for number in range(20):
-            made = await here.create(b"f%d" % number)
-            assert ino_of(await here.lookup(b"f%d" % number)) == ino_of(made)  # at once, without waiting for anything
-            assert ino_of(await there.lookup(b"f%d" % number)) == ino_of(made)
-        assert (await here.unlink(b"nothing")).errno == errno.ENOENT
-        await there.unlink(b"f3")
-        await here.until(lambda: any(note.inval_entry.name == b"f3" for note in here.notes))
+            created = await mirror_peer.create(b"f%d" % number)
+            assert ino_of(await mirror_peer.lookup(b"f%d" % number)) == ino_of(created)  # at once, without waiting for anything
+            assert ino_of(await source_peer.lookup(b"f%d" % number)) == ino_of(created)
+        assert (await mirror_peer.unlink(b"nothing")).errno == errno.ENOENT
+        await source_peer.unlink(b"f3")
+        await mirror_peer.until(lambda: any(note.inval_entry.name == b"f3" for note in mirror_peer.notes))
         await equal(source, copy)
 
 
-async def test_a_change_that_is_sent_again_on_another_stream_happened_once(tmp_path):
+async def test_a_change_resent_on_another_stream_is_applied_once(tmp_path):
     async with sites(tmp_path, "away") as (_, copy):
-        here = await copy.peer()
-        first = await here.create(b"f", exclusive=True)
-        again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
-        assert again.attached.resumed
-        second = await again.change(
-            seq=here.seq, create=meta_pb2.Create(parent=here.root, name=b"f", mode=0o644, exclusive=True)
+        mirror_peer = await copy.peer()
+        first = await mirror_peer.create(b"f", exclusive=True)
+        resumed = await copy.peer(session=mirror_peer.attached.session, secret=mirror_peer.attached.secret)
+        assert resumed.attached.resumed
+        second = await resumed.change(
+            seq=mirror_peer.seq, create=meta_pb2.Create(parent=mirror_peer.root, name=b"f", mode=0o644, exclusive=True)
         )
         assert ino_of(first) == ino_of(second)
-        assert (await here.ending())[1] == "replaced"
+        assert (await mirror_peer.ending())[1] == "replaced"
         with pytest.raises(Disconnected, match="the secret is not"):
-            await copy.peer(session=here.attached.session, secret=b"guessed")
+            await copy.peer(session=mirror_peer.attached.session, secret=b"guessed")
 
 
 @pytest.mark.full
-async def test_locks_are_the_sources(tmp_path):
+async def test_locks_at_a_mirror_are_managed_by_the_source(tmp_path):
     def lock(ino, **more):
         return meta_pb2.SetLock(ino=ino, owner=1, type=1, last=9, pid=1, **more)
 
     async with sites(tmp_path, "away") as (source, copy):
-        there, here = await source.peer(), await copy.peer()
-        ino = ino_of(await there.create(b"f"))
-        assert not (await there.change(set_lock=lock(ino))).errno
-        assert (await here.change(set_lock=lock(ino))).errno == errno.EAGAIN
-        assert (await here.change(set_lock=lock(ino, wait=True))).queued
-        await there.close()
+        source_peer, mirror_peer = await source.peer(), await copy.peer()
+        ino = ino_of(await source_peer.create(b"f"))
+        assert not (await source_peer.change(set_lock=lock(ino))).errno
+        assert (await mirror_peer.change(set_lock=lock(ino))).errno == errno.EAGAIN
+        assert (await mirror_peer.change(set_lock=lock(ino, wait=True))).queued
+        await source_peer.close()
         async with source.admin_stub():
-            source.server.leader_state.sessions.get(there.attached.session).last_contact_s -= 1000
-        await here.until(lambda: any(note.lock_granted.seq == here.seq for note in here.notes))
+            source.server.leader_state.sessions.get(source_peer.attached.session).last_contact_s -= 1000
+        await mirror_peer.until(lambda: any(note.lock_granted.seq == mirror_peer.seq for note in mirror_peer.notes))
 
 
 async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
-        there, here = await source.peer(), await copy.peer()
-        ino = ino_of(await there.create(b"f"))
-        await there.send(meta_pb2.ClientFrame(released=[ino]))
+        source_peer, mirror_peer = await source.peer(), await copy.peer()
+        ino = ino_of(await source_peer.create(b"f"))
+        await source_peer.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: copy.server.store.get(keys.inode(ino)))
-        assert not (await here.read(open=meta_pb2.Open(ino=ino))).errno
+        assert not (await mirror_peer.read(open=meta_pb2.Open(ino=ino))).errno
         await until(lambda: source.server.leader_state.tables.open_files.held(ino))
-        await there.unlink(b"f")
-        await there.create(b"later")
+        await source_peer.unlink(b"f")
+        await source_peer.create(b"later")
         await until(lambda: copy.server.leader_state.is_mirror)
         await equal(source, copy)
-        assert not (await here.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
-        await here.send(meta_pb2.ClientFrame(released=[ino]))
+        assert not (await mirror_peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        await mirror_peer.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: not copy.server.store.get(keys.inode(ino)))
 
 
@@ -90,21 +90,24 @@ async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
 @pytest.mark.parametrize("again", ["", "open", "create"])
 async def test_a_release_does_not_overtake_its_open_on_the_way_to_the_source(tmp_path, again):
     async with sites(tmp_path, "away") as (source, copy):
-        here, tables, waiting = await copy.peer(), source.server.leader_state.tables, []
-        ino = ino_of(await here.create(b"f"))
-        await here.send(meta_pb2.ClientFrame(released=[ino]))
-        stream = source.server.leader_state.sessions.get(here.attached.session).stream
+        mirror_peer, tables, waiting = await copy.peer(), source.server.leader_state.tables, []
+        ino = ino_of(await mirror_peer.create(b"f"))
+        await mirror_peer.send(meta_pb2.ClientFrame(released=[ino]))
+        stream = source.server.leader_state.sessions.get(mirror_peer.attached.session).stream
         stream.barrier = SimpleNamespace(wait=waiting.append)  # as with several nodes
-        assert not (await here.read(open=meta_pb2.Open(ino=ino))).errno
-        await here.send(meta_pb2.ClientFrame(released=[ino]))
+        assert not (await mirror_peer.read(open=meta_pb2.Open(ino=ino))).errno
+        await mirror_peer.send(meta_pb2.ClientFrame(released=[ino]))
         if again:
-            assert ino_of(await (here.create(b"f") if again == "create" else here.read(open=meta_pb2.Open(ino=ino)))) == ino
-        await here.create(b"the source has all of that")
+            assert (
+                ino_of(await (mirror_peer.create(b"f") if again == "create" else mirror_peer.read(open=meta_pb2.Open(ino=ino))))
+                == ino
+            )
+        await mirror_peer.create(b"the source has all of that")
         assert waiting
-        for reached in waiting:
-            reached(None)
+        for callback in waiting:
+            callback(None)
         for name in (b"the mirror has the answers", b"the source has the release"):
-            await here.create(name)
+            await mirror_peer.create(name)
         assert tables.open_files.held(ino) == bool(again)
 
 
@@ -118,7 +121,7 @@ async def test_only_an_open_that_succeeds_cancels_a_waiting_release(second, rele
     assert holds.answered(meta_pb2.Response(id=2, errno=second)) == released
 
 
-async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, monkeypatch):
+async def test_while_the_source_is_down_reads_succeed_and_changes_wait(tmp_path, monkeypatch):
     monkeypatch.setattr(forwarded_session, "CONFIRM_S", 0.3)
     home, away = tmp_path / "home", tmp_path / "away"
     async with serving(home) as source:
@@ -127,68 +130,72 @@ async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, m
         copied(source, away)
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
-            here = await copy.peer()
-            assert not (await here.create(b"mine")).errno
+            mirror_peer = await copy.peer()
+            assert not (await mirror_peer.create(b"mine")).errno
             await source.close_peers()
             await source.server.stop()
-            assert (await here.ending())[:2] == (End.UNAVAILABLE, "source-away")
-            again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
-            strong = await copy.peer(session=here.attached.session, secret=here.attached.secret, consistency=meta_pb2.STRONG)
+            assert (await mirror_peer.ending())[:2] == (End.UNAVAILABLE, "source-away")
+            resumed = await copy.peer(session=mirror_peer.attached.session, secret=mirror_peer.attached.secret)
+            strong = await copy.peer(
+                session=mirror_peer.attached.session, secret=mirror_peer.attached.secret, consistency=meta_pb2.STRONG
+            )
             new = await copy.peer()
-            for peer in (again, new):
+            for peer in (resumed, new):
                 assert not (await peer.lookup(b"mine")).errno
             assert (await new.create(b"no")).errno == errno.EROFS
             assert (await strong.lookup(b"mine")).errno == errno.ETIMEDOUT
-            waiting = asyncio.create_task(again.create(b"waits"))
+            waiting = asyncio.create_task(resumed.create(b"waits"))
             async with serving(home, volume=False, **address):
-                assert (await again.ending())[1] == "source-back"
+                assert (await resumed.ending())[1] == "source-back"
                 assert (await new.ending())[1] == "session-expired"
                 with pytest.raises(Disconnected):
                     await waiting
-                last = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+                last = await copy.peer(session=mirror_peer.attached.session, secret=mirror_peer.attached.secret)
                 assert not (await last.change(seq=2, create=meta_pb2.Create(parent=last.root, name=b"waits"))).errno
                 assert not (await last.lookup(b"waits")).errno
 
 
 @pytest.mark.full
-async def test_a_source_that_falls_silent_is_given_up(tmp_path, monkeypatch):
-    """As after a power failure: the connection does not end, and nothing comes any more."""
+async def test_a_mirror_disconnects_from_a_silent_source(tmp_path, monkeypatch):
+    """As after a power failure, the connection stays open but delivers nothing."""
     monkeypatch.setattr(forwarded_session, "SILENT_MAX_S", 2)
     port = free_port()
     with Proxy(port) as link:
         addresses = {"listen": f"127.0.0.1:{port}", "advertise_client": f"127.0.0.1:{link.port}"}
         async with sites(tmp_path, "away", **addresses) as (_, copy):
-            here = await copy.peer()
+            mirror_peer = await copy.peer()
             with pytest.raises(TimeoutError):  # an idle source answers pings
-                await asyncio.wait_for(here.ending(), 2 * forwarded_session.SILENT_MAX_S)
+                await asyncio.wait_for(mirror_peer.ending(), 2 * forwarded_session.SILENT_MAX_S)
             link.muted = True
-            assert (await here.ending())[1] == "source-away"
+            assert (await mirror_peer.ending())[1] == "source-away"
 
 
 @pytest.mark.full
-async def test_a_strong_read_has_what_the_source_has(tmp_path):
+async def test_a_strong_read_sees_the_sources_latest_change(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
-        there, here = await source.peer(), await copy.peer(consistency=meta_pb2.STRONG)
+        source_peer, mirror_peer = await source.peer(), await copy.peer(consistency=meta_pb2.STRONG)
         for number in range(50):
-            made = await there.create(b"f%d" % number)
-            assert ino_of(await here.lookup(b"f%d" % number)) == ino_of(made)
+            created = await source_peer.create(b"f%d" % number)
+            assert ino_of(await mirror_peer.lookup(b"f%d" % number)) == ino_of(created)
 
 
-async def test_a_local_mount_needs_no_source_and_changes_nothing(tmp_path):
+async def test_a_local_mount_is_read_only_and_has_no_session_at_the_source(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         sessions = len(source.server.leader_state.sessions)
-        here = await copy.peer(consistency=meta_pb2.LOCAL)
-        assert (await here.create(b"f")).errno == errno.EROFS
+        mirror_peer = await copy.peer(consistency=meta_pb2.LOCAL)
+        assert (await mirror_peer.create(b"f")).errno == errno.EROFS
         assert len(source.server.leader_state.sessions) == sessions
 
 
-async def test_a_session_goes_on_after_a_promotion(tmp_path):
+async def test_a_session_survives_a_promotion(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
-        here = await copy.peer()
-        first = await here.create(b"f", exclusive=True)
+        mirror_peer = await copy.peer()
+        first = await mirror_peer.create(b"f", exclusive=True)
         await equal(source, copy)
         await promote(copy, force=True)
-        again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
-        second = await again.change(seq=1, create=meta_pb2.Create(parent=here.root, name=b"f", mode=0o644, exclusive=True))
+        resumed = await copy.peer(session=mirror_peer.attached.session, secret=mirror_peer.attached.secret)
+        second = await resumed.change(
+            seq=1, create=meta_pb2.Create(parent=mirror_peer.root, name=b"f", mode=0o644, exclusive=True)
+        )
         assert ino_of(first) == ino_of(second)
-        assert not (await again.change(seq=2, mkdir=meta_pb2.MkDir(parent=here.root, name=b"d"))).errno
+        assert not (await resumed.change(seq=2, mkdir=meta_pb2.MkDir(parent=mirror_peer.root, name=b"d"))).errno

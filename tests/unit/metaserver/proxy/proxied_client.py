@@ -27,16 +27,16 @@ from tests.unit.metaserver.raft_nodes import Node, grown
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     async with grown(tmp_path_factory.mktemp("clients")) as nodes:
-        made = Site(nodes, "clients")
-        await made.leader.harness.make_volume(made.volume)
-        index = made.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
+        cluster = Site(nodes, "clients")
+        await cluster.leader.harness.make_volume(cluster.volume)
+        index = cluster.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
         await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")  # noqa: SLF001
-        yield made
+        yield cluster
 
 
 @pytest.fixture(autouse=True)
 def patient() -> Iterator[None]:
-    """A busy machine must not change which node serves a client."""
+    """Relax the time limits, so that a busy test machine cannot change which node serves a client."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(proxied_sessions, "_LINK_S", DEADLINE_S)
         patch.setattr(placement, "_FAR_S", math.inf)
@@ -56,7 +56,7 @@ async def client(site: Site, first: Node, node: str, review_s: float = 1000) -> 
         await meta.close()
 
 
-def look(meta: MetaClient) -> asyncio.Future[pb.Response]:
+def stat_root(meta: MetaClient) -> asyncio.Future[pb.Response]:
     return meta.read(pb.Request(getattr=pb.GetAttr(ino=meta.root)))
 
 

@@ -30,7 +30,7 @@ from keelfs.protos.referral import RELAY
 from keelfs.tls.certificates import make_client
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
-from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site
+from tests.unit.metaserver.proxy.proxied_client import client, patient, site, stat_root
 from tests.unit.metaserver.proxy_site import Raw, Site
 
 __all__ = ["patient", "site"]  # fixtures
@@ -41,7 +41,7 @@ CLOSED = "127.0.0.1:1"
 
 @pytest.fixture(autouse=True)
 def cut_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Admin clients and other clusters are refused at the leader."""
+    """Make connections of admin clients and other clusters to the leader fail."""
     leader, connect, open_channel = site.leader.admin, socket.create_connection, other_cluster.open_channel
     monkeypatch.setattr(socket, "create_connection", lambda to, *_: connect((to[0], 1) if leader.endswith(f":{to[1]}") else to))
     monkeypatch.setattr(other_cluster, "open_channel", lambda to, pem: open_channel(CLOSED if to == leader else to, pem))
@@ -58,7 +58,7 @@ def admin_client(site: Site, name: str = "admin") -> Iterator[AdminClient]:
 
 
 @pytest.mark.parametrize("has_proxies", [True, False], ids=["proxy", "tunnel"])
-async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdict(site: Site, monkeypatch, has_proxies) -> None:
+async def test_a_detour_resumes_a_session_and_relays_the_refusal_of_a_new_one(site: Site, monkeypatch, has_proxies) -> None:
     if not has_proxies:  # as at a mirror
         monkeypatch.setattr(Leadership, "proxy", lambda *_, **__: None)
 
@@ -69,11 +69,11 @@ async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdic
 
     async with client(site, site.leader, "auto") as meta:
         session = meta.session_id
-        await look(meta)
+        await stat_root(meta)
         monkeypatch.setattr(dialer, "open_stream", refused_at_leader)
         meta.connector.reconnect("the test")
         await until(lambda: str(meta.dialer._current) != site.leader.listen, "a detour")  # noqa: SLF001
-        await look(meta)
+        await stat_root(meta)
         assert (meta.session_id, meta.dialer.is_proxied) == (session, has_proxies)
     for preferred in ("auto", site.followers[0].listen):
         with pytest.raises(ClientError, match="no-volume"):
@@ -119,15 +119,17 @@ async def test_another_cluster_reaches_the_leader_through_a_follower(site: Site)
 
 
 @pytest.mark.parametrize("loser", ["caller", "follower"])
-async def test_a_relayed_stream_ends_with_its_rights_and_spares_other_calls(site: Site, monkeypatch, loser: str) -> None:
+async def test_a_relayed_stream_that_loses_its_rights_ends_but_its_connection_stays(
+    site: Site, monkeypatch, loser: str
+) -> None:
     """All calls that a follower relays share one connection."""
     reviewed, review = [], gate.Gate._review  # noqa: SLF001
 
-    async def noted_review(*arguments) -> None:
+    async def recording_review(*arguments) -> None:
         await review(*arguments)
         reviewed.append(True)
 
-    monkeypatch.setattr(gate.Gate, "_review", noted_review)
+    monkeypatch.setattr(gate.Gate, "_review", recording_review)
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 0)
     policy, mount = site.leader.server.policy, await site.mount(site.leader)
@@ -139,9 +141,9 @@ async def test_a_relayed_stream_ends_with_its_rights_and_spares_other_calls(site
             patch.setattr(policy, "grants_of_name" if loser == "caller" else "own_nodes", lambda *_: [])
             await until(lambda: reviewed, "the review to end the stream")
         await mount.mkdir(loser.encode())
-        with pytest.raises(grpc.aio.AioRpcError) as ended:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             _ = [piece async for piece in stream]
-        assert ended.value.code() is grpc.StatusCode.PERMISSION_DENIED, "the connection was closed"
+        assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED, "the connection was closed"
 
 
 async def test_only_nodes_may_name_the_client_of_a_tunnel(site: Site) -> None:
@@ -166,7 +168,7 @@ async def test_a_tunnel_has_the_clients_identity_and_ends_with_its_followers_mem
 
 
 @pytest.mark.parametrize("reads_again", [True, False])
-async def test_a_tunnel_stops_reading_while_its_receiver_does(monkeypatch, reads_again: bool) -> None:
+async def test_a_tunnel_applies_backpressure_while_its_receiver_is_blocked(monkeypatch, reads_again: bool) -> None:
     loop, data = asyncio.get_running_loop(), bytes(range(256)) * (16 << 10)
     if not reads_again:
         monkeypatch.setattr(tunnel, "_BLOCKED_S", 0.01)
@@ -199,15 +201,19 @@ async def test_a_tunnel_aborts_a_side_that_is_stuck_in_closing(monkeypatch) -> N
     ("asked", "fault"), [("follower", "refuses"), ("follower", "drops"), ("leader", "drops"), ("leader", "slow")]
 )
 async def test_a_mirror_forwards_a_session_despite_a_fault_of_the_leaders_port(site: Site, monkeypatch, asked, fault) -> None:
-    node, connect, answers = site.leader if asked == "leader" else site.followers[0], ClientStream.connect, asyncio.Event()
+    node, connect, leader_may_answer = (
+        site.leader if asked == "leader" else site.followers[0],
+        ClientStream.connect,
+        asyncio.Event(),
+    )
 
     async def faulty_connect(host, port, tls):
         is_leader = site.leader.listen == f"{host}:{port}"
         if fault == ("refuses" if is_leader else "slow"):  # a slow leader answers after its followers have refused
-            answers.set()
+            leader_may_answer.set()
             port = 1
         elif is_leader:
-            await answers.wait()
+            await leader_may_answer.wait()
         return await connect(host, port, tls)
 
     assert other_cluster._DIRECT_S < forwarded_sessions._ATTACH_S / 3 / 2, "no time is left for a tunnel"  # noqa: SLF001

@@ -37,7 +37,7 @@ from keelfs.protos.report_pb2 import MountReport
 from tests.kit.logs import capture_logs
 from tests.kit.servers.stream_peer import DEADLINE_S, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site, state_at
+from tests.unit.metaserver.proxy.proxied_client import client, patient, site, stat_root, state_at
 from tests.unit.metaserver.proxy_site import Site
 
 __all__ = ["patient", "site"]  # fixtures
@@ -52,24 +52,26 @@ async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
 
 
 async def test_a_client_warns_if_its_preferred_node_is_unknown(site: Site) -> None:
-    for wish, warnings in ((site.leader.listen, 0), ("127.0.0.1:1", 1)):
+    for preferred, warnings in ((site.leader.listen, 0), ("127.0.0.1:1", 1)):
         with capture_logs() as logs:
-            async with client(site, site.leader, wish):
+            async with client(site, site.leader, preferred):
                 pass
-        assert sum("preferred node is unknown" in one["event"] for one in logs) == warnings
+        assert sum("preferred node is unknown" in record["event"] for record in logs) == warnings
 
 
-async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_session(site: Site, monkeypatch) -> None:
+async def test_in_a_large_cluster_a_new_client_moves_its_session_to_a_proxy(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(placement, "FEW", -1)
     monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.leader, "auto") as meta:
-        await look(meta)
-        [session] = [one for one in site.leader.server.leader_state.sessions if one.volume == meta.attachment.volume_id]
+        await stat_root(meta)
+        [session] = [
+            candidate for candidate in site.leader.server.leader_state.sessions if candidate.volume == meta.attachment.volume_id
+        ]
         assert (session.id, meta.connector.reconnects) == (meta.session_id, 0)
         assert [node.name for node in site.followers if node.listen == str(meta.dialer.current)] == [session.stream.proxy]
 
 
-async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: Site, monkeypatch) -> None:
+async def test_a_late_attach_at_a_better_node_does_not_replace_the_stream(site: Site, monkeypatch) -> None:
     late: list[tuple[Any, ...]] = []
 
     async def slow_proxies(*arguments: Any) -> Any:
@@ -84,41 +86,41 @@ async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: S
     # A read that waits for two ticks makes the client ask both followers whether they lead.
     monkeypatch.setattr(redial, "STALL_TICKS", math.inf)
     async with client(site, site.leader, "auto") as meta:
-        await look(meta)
+        await stat_root(meta)
         monkeypatch.undo()
         [attempt] = late
         with pytest.raises(StreamEnded):
             await open_stream(*attempt)
-        await look(meta)
+        await stat_root(meta)
         assert (attempt[1].session, meta.connector.reconnects) == (meta.session_id, 0)
 
 
-async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site) -> None:
+async def test_a_client_moves_to_a_better_node_and_notifies_the_old_one(site: Site) -> None:
     old, new = site.followers
     async with client(site, old, old.listen, review_s=0.02) as meta:
-        await look(meta)
+        await stat_root(meta)
         [session] = state_at(old).tables.all_sessions()
         stream = session.stream
         meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
         await until(lambda: str(meta.dialer.current) == new.listen, "the move")
-        await look(meta)
+        await stat_root(meta)
         assert (meta.session_id, stream.lease_ends_s - session.last_contact_s) == (session.id, pytest.approx(1.0))
 
 
 @pytest.mark.parametrize("reason", ["no-volume", "denied"])
 async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reason: str) -> None:
-    """It may not have applied a new volume or grant yet."""
+    """The proxy may not have applied a new volume or grant yet."""
     proxy, attach = site.followers[0], Attachments.attach
     refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
     monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self._role.barrier else refuse())
     monkeypatch.setattr(FramedListener, "_redirect", redirect := Mock())
     async with client(site, proxy, proxy.listen) as meta:
         assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
-    redirect.assert_not_called()  # or the proxy would soon turn away the mounts that it can serve
+    redirect.assert_not_called()  # otherwise the proxy would soon reject mounts that it can serve
 
 
-async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(site: Site, monkeypatch) -> None:
-    """The proxy has lost its link to a frozen leader, which reads the attach later (tests.sim.coherence, seed 34)."""
+async def test_an_attach_refused_by_a_proxy_cannot_replace_the_stream_later(site: Site, monkeypatch) -> None:
+    """Regression: the proxy loses its link to a frozen leader, which reads the attach later."""
     proxy, late = site.followers[0], []
 
     async def refused_once(address, attach, *rest):
@@ -128,32 +130,32 @@ async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(sit
         return await open_stream(address, attach, *rest)
 
     async with client(site, proxy, proxy.listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         monkeypatch.setattr(dialer, "open_stream", refused_once)
         meta.connector.reconnect("a test")
         await until(lambda: meta.connector.reconnects, "the stream at another node")
         with pytest.raises(StreamEnded):
             await open_stream(*late[0])
-        await look(meta)
+        await stat_root(meta)
         assert meta.connector.reconnects == 1
 
 
-async def test_a_search_for_another_leader_does_not_replace_the_stream_at_the_same_one(site: Site, monkeypatch) -> None:
-    """It may have two names. The attach would close the files that the client has opened meanwhile."""
+async def test_a_leader_search_does_not_replace_the_stream_at_the_current_leader(site: Site, monkeypatch) -> None:
+    """The leader may have two addresses. A second attach would close the files that the client has opened meanwhile."""
     leader = parse_address(site.leader.listen)
     async with client(site, site.leader, "leader") as meta:
-        await look(meta)
+        await stat_root(meta)
         monkeypatch.setattr(dialer, "open_stream", lambda address, *rest: open_stream(leader, *rest))
         with pytest.raises(dialer.NotFound, match="this attach is late"):
             await meta.dialer.search(others_only=True)
-        await look(meta)
+        await stat_root(meta)
         assert meta.connector.reconnects == 0
 
 
 async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_resumed(site: Site) -> None:
     proxy = site.followers[0]
     async with client(site, proxy, proxy.listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         attach = meta.session.attach(meta.url.volume, b"", "another")
         attach.any_node, attach.process, attach.search = True, 2**63, 1
         stream, *_ = await open_stream(parse_address(proxy.listen), attach, DEADLINE_S, meta.dialer.access)
@@ -163,7 +165,7 @@ async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_r
 
 
 async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:
-    """It has cached nothing, so its lease does not lapse."""
+    """The client has cached nothing, so its lease does not lapse."""
     proxy = site.followers[0]
     monkeypatch.setattr(ProxiedSession, "renew", lambda self, stream: True)
     monkeypatch.setattr(cache_lease, "TRUSTED_S", 0.1)
@@ -173,35 +175,35 @@ async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monke
 
 @contextlib.asynccontextmanager
 async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[MetaClient, list[Any]]]:
-    """A client whose lease rests and is over, and the renewals that its proxy keeps back from then on."""
+    """Yield a client whose resting lease has expired, and a list of the renewals that its proxy withholds from then on."""
     monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
-        asked: list[Any] = []
+        renewals: list[Any] = []
         renew, now_s = ProxiedSession.renew, cache_lease.lease_time() + TRUSTED_S
-        monkeypatch.setattr(ProxiedSession, "renew", lambda *both: not asked.append(partial(renew, *both)))
+        monkeypatch.setattr(ProxiedSession, "renew", lambda *args: not renewals.append(partial(renew, *args)))
         monkeypatch.setattr(receiver, "lease_time", lambda: now_s)
-        yield meta, asked
+        yield meta, renewals
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("use", [look, lambda meta: meta.check_lease()])
-async def test_a_lease_that_rests_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
-    async with resting(site, monkeypatch) as (meta, asked):
+@pytest.mark.parametrize("use", [stat_root, lambda meta: meta.check_lease()])
+async def test_a_resting_lease_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
+    async with resting(site, monkeypatch) as (meta, renewals):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
         meta.receiver._tick()  # noqa: SLF001
         assert not meta.receiver.lease.is_renewing
         waiting = asyncio.ensure_future(use(meta))
-        await until(lambda: asked, "the renewal")
+        await until(lambda: renewals, "the renewal")
         assert not waiting.done()
-        asked[0]()
+        renewals[0]()
         await asyncio.wait_for(waiting, DEADLINE_S)
         assert (resets, meta.check_lease()) == ([], None)
 
 
-async def test_a_wait_for_a_renewal_ends_with_the_stream_and_without_caches(site: Site, monkeypatch) -> None:
+async def test_a_reconnect_ends_the_wait_for_a_renewal_and_drops_the_caches(site: Site, monkeypatch) -> None:
     async with resting(site, monkeypatch) as (meta, _):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
@@ -217,17 +219,19 @@ async def test_a_lease_that_is_needed_does_not_rest(site: Site, monkeypatch) -> 
         assert (meta.check_lease(), meta.connected) == (None, False)
 
 
-async def test_a_file_that_is_opened_after_a_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
-    """A mapping sends no request, so only the timer can end it. That timer must not sleep on for the rest."""
+async def test_a_file_opened_after_a_lease_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
+    """Access to a mapped file sends no request, so only the timer can drop its pages. The timer must wake before
+    the rest ends.
+    """
     monkeypatch.setattr(receiver, "_REST_S", 1000)
     monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1e-3)
-    async with resting(site, monkeypatch) as (meta, asked):
+    async with resting(site, monkeypatch) as (meta, renewals):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
         meta.receiver._tick()  # noqa: SLF001  # begins the rest
         opening = asyncio.ensure_future(meta.check_lease())
-        await until(lambda: asked, "the renewal")
-        asked[0]()
+        await until(lambda: renewals, "the renewal")
+        renewals[0]()
         await opening
         meta.events.needs_lease.subscribe(lambda: True)
         later_s = receiver.lease_time() + TRUSTED_S
@@ -235,7 +239,7 @@ async def test_a_file_that_is_opened_after_a_rest_loses_its_pages_when_the_lease
         await until(lambda: resets, "the caches to be dropped")
 
 
-async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, monkeypatch) -> None:
+async def test_a_proxy_forwards_changed_reports_and_throttles_idle_ones(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", math.inf)
     monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", 1e-6)
     monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
@@ -243,20 +247,20 @@ async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, mo
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         reports = site.leader.server.leader_state.sessions.get(meta.session_id).reports
 
-        async def shown(report: MountReport) -> int:
+        async def uptime_at_leader_after(report: MountReport) -> int:
             meta.sender.send_frame(pb.ClientFrame(report=report.SerializeToString()))
             await meta.read(pb.Request(statfs=pb.StatFs(ino=meta.root)))  # follows the report to the leader
             return reports.moment.uptime_ms
 
-        await look(meta)
-        assert await shown(MountReport(uptime_ms=1)) == 1
-        assert await shown(MountReport(uptime_ms=2, cpu_s=1, rss_bytes=1)) == 1
-        assert await shown(MountReport(uptime_ms=3, dirty_bytes=1)) == 3
+        await stat_root(meta)
+        assert await uptime_at_leader_after(MountReport(uptime_ms=1)) == 1
+        assert await uptime_at_leader_after(MountReport(uptime_ms=2, cpu_s=1, rss_bytes=1)) == 1
+        assert await uptime_at_leader_after(MountReport(uptime_ms=3, dirty_bytes=1)) == 3
         monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", math.inf)
-        assert await shown(MountReport(uptime_ms=4, dirty_bytes=1)) == 4
+        assert await uptime_at_leader_after(MountReport(uptime_ms=4, dirty_bytes=1)) == 4
 
 
-async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_leader(site: Site, monkeypatch) -> None:
+async def test_a_proxys_heartbeats_keep_an_idle_mounts_session_alive(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
     monkeypatch.setattr(ProxiedSession, "_send", Mock())
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
@@ -269,10 +273,10 @@ async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_
 @pytest.mark.full
 async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_failover(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         [proxied] = state_at(proxy).tables.forwarded.values()
         await until(lambda: not proxied.must_attach_at_once, "the first renewal")
         await site.transfer_leadership(other)
@@ -283,11 +287,11 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         await until(lambda: session.is_vouched, "the proxy to vouch")
         session.last_contact_s -= 2 * IDLE_S
         with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
-            other.server.leader_state.sessions._places._replaceable([session], "at its limit", True)  # noqa: SLF001
+            other.server.leader_state.sessions._slots._replaceable([session], "at its limit", True)  # noqa: SLF001
 
 
-async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site) -> None:
-    """After a power loss, nothing closes its connection."""
+async def test_the_sessions_of_a_silent_proxy_get_a_fresh_ttl(site: Site) -> None:
+    """After a power loss, nothing closes the proxy's connection."""
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         state = site.leader.server.leader_state
         session = state.sessions.get(meta.session_id)
@@ -303,7 +307,7 @@ async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site)
         assert session in state.sessions.unproxied()
 
 
-async def test_an_item_that_can_wait_shares_the_frame_of_the_next_one() -> None:
+async def test_a_deferrable_item_is_sent_in_the_frame_of_the_next_item() -> None:
     link, transport = ProxyLink(pytest.fail), Mock(is_closing=bool, get_write_buffer_size=int)
     link.connection_made(transport)
     transport.write.reset_mock()
@@ -327,17 +331,17 @@ async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
 
 @pytest.mark.full
 async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
-    """A new leader has been a proxy, and keeps thousands of mounts for minutes."""
+    """A new leader was a proxy before, and keeps serving its thousands of mounts for minutes."""
     monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.leader, placement.LEADER) as meta:
-        await look(meta)
+        await stat_root(meta)
         stream = site.leader.server.leader_state.sessions.get(meta.session_id).stream
         await until(lambda: stream.rests and not meta.receiver.lease.is_renewing, "the first renewal")
         now_s = stream.lease_ends_s + 1
         assert stream.awaited_until_s(now_s) > now_s
 
 
-async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site, monkeypatch) -> None:
+async def test_a_lease_rest_is_limited_to_a_fraction_of_the_session_ttl(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(placement, "CROWD", -1)
     monkeypatch.setattr(receiver, "_REST_S", 1000)
     monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1000)
@@ -352,7 +356,7 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
     monkeypatch.setattr(placement, "CROWD", -1)
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
         [session] = state_at(proxy).tables.all_sessions()
         monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
@@ -367,15 +371,15 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
 async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypatch, leads_next: bool) -> None:
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
-        await look(meta)
+        await stat_root(meta)
         session, successor = meta.session_id, proxy if leads_next else other
-        # A client whose request waits for a second asks the other nodes, and that must not end it.
+        # A client whose request has waited for a second probes the other nodes. The failed probes must not stop the client.
         monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
         await site.transfer_leadership(successor)
         async with asyncio.timeout(DEADLINE_S):
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
-        if leads_next:  # no change waits out the lease of the stream at the proxy
+        if leads_next:  # changes need not wait for the lease of the former proxy stream to expire
             assert session not in state_at(proxy).stream_handler._former  # noqa: SLF001
 
 
@@ -390,8 +394,8 @@ async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
 async def test_a_new_stream_at_a_proxy_stamps_and_watches_the_open_files(site: Site) -> None:
     proxy = site.followers[0]
     async with client(site, proxy, proxy.listen) as meta, client(site, site.leader, "leader") as writer:
-        making = [pb.Request(create=pb.Create(parent=meta.root, name=name, mode=0o644)) for name in (b"kept", b"changed")]
-        kept, changed = [ino_of(await meta.change(request)) for request in making]
+        creates = [pb.Request(create=pb.Create(parent=meta.root, name=name, mode=0o644)) for name in (b"kept", b"changed")]
+        unchanged, changed = [ino_of(await meta.change(request)) for request in creates]
         invalidated: list[int] = []
         meta.events.notification.subscribe(lambda notification: invalidated.append(notification.inval_inode.ino))
 
@@ -405,4 +409,4 @@ async def test_a_new_stream_at_a_proxy_stamps_and_watches_the_open_files(site: S
         await writer.change(pb.Request(setattr=pb.SetAttr(ino=changed, valid=SetAttrValid.MODE, mode=0o600)))
         assert changed in invalidated
         after = await stamps()
-        assert [before[ino] == after[ino] for ino in (kept, changed)] == [True, False]
+        assert [before[ino] == after[ino] for ino in (unchanged, changed)] == [True, False]

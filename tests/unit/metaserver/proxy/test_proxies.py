@@ -1,4 +1,4 @@
-"""Mounts at nodes that do not lead: real servers, replicators and certificates, and clients that send single frames."""
+"""Mounts served by followers. The tests use real servers, replicators and certificates, and clients that send single frames."""
 
 from __future__ import annotations
 
@@ -29,29 +29,29 @@ __all__ = ["nodes", "site"]  # fixtures
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def test_a_follower_sends_other_clients_to_the_leader(site: Site) -> None:
+async def test_a_follower_redirects_clients_that_do_not_accept_a_proxy(site: Site) -> None:
     with pytest.raises(Disconnected) as refused:
         await site.followers[0].harness.stranger().attach(site.volume, acknowledges=True)
     assert (refused.value.end.reason, refused.value.end.leader) == ("not-leader", site.leader.listen)
 
 
 @pytest.mark.full
-async def test_reads_and_renewals_cost_the_leader_one_lease_for_a_directory(
+async def test_reads_and_renewals_at_a_proxy_need_one_shared_lease_per_directory(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = [await site.mount(site.followers[0]) for _ in range(2)]
     assert (first.attached.proxied, first.attached.leader) == (True, site.leader.listen)
-    made = [ino_of(await first.create(b"f%d" % at)) for at in range(5)]
-    for one in (first, second):
-        await one.renew()
+    inos = [ino_of(await first.create(b"f%d" % number)) for number in range(5)]
+    for mount in (first, second):
+        await mount.renew()
     kinds = leader_answers(site, monkeypatch)
-    for one in (first, second):
-        assert [ino_of(await one.lookup(b"f%d" % at)) for at in range(5)] == made
-        await one.renew()
+    for mount in (first, second):
+        assert [ino_of(await mount.lookup(b"f%d" % number)) for number in range(5)] == inos
+        await mount.renew()
     assert [kind for kind in kinds if kind != "close"] == ["share"]
 
 
-async def test_a_lookup_at_a_proxy_needs_another_lease_for_a_subdirectory_and_for_a_file_with_two_names(
+async def test_a_proxy_needs_an_extra_lease_for_a_subdirectory_or_hard_linked_file(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
@@ -66,18 +66,19 @@ async def test_a_lookup_at_a_proxy_needs_another_lease_for_a_subdirectory_and_fo
 
 @pytest.mark.full
 @pytest.mark.parametrize("where", ["leader", "same proxy", "other proxy"])
-async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_old_state(site: Site, where: str) -> None:
-    """L9."""
+async def test_a_change_waits_until_proxied_mounts_acknowledge_the_invalidation(site: Site, where: str) -> None:
+    """Checks invariant L9."""
     reader = await site.mount(site.followers[0])
     author = await site.mount({"leader": site.leader, "same proxy": site.followers[0], "other proxy": site.followers[1]}[where])
     assert (await reader.lookup(b"f")).errno
     reader.frozen = True
-    making = asyncio.create_task(author.create(b"f"))
+    creating = asyncio.create_task(author.create(b"f"))
     await reader.until(lambda: reader.told("inval_entry"))
-    await author.read(statfs=pb.StatFs(ino=author.root))  # an answer that was due would have come before this one
-    assert not making.done()
+    # If the create had been answered, its reply would arrive before this one.
+    await author.read(statfs=pb.StatFs(ino=author.root))
+    assert not creating.done()
     reader.thaw()
-    assert ino_of(await making) == ino_of(await reader.lookup(b"f"))
+    assert ino_of(await creating) == ino_of(await reader.lookup(b"f"))
 
 
 @pytest.mark.full
@@ -88,24 +89,25 @@ async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
     await reader.send(pb.ClientFrame(renew=True, rests=True))
     await reader.until(lambda: reader.renewals)
     sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
-    [stream] = [one.stream for one in sessions if one.id == reader.attached.session]
+    [stream] = [session.stream for session in sessions if session.id == reader.attached.session]
     stream.lease_ends_s, reader.frozen = 0.0, True
-    making = asyncio.create_task(author.create(b"f"))
+    creating = asyncio.create_task(author.create(b"f"))
     await reader.until(lambda: reader.told("inval_entry"))
-    await reader.read(statfs=pb.StatFs(ino=reader.root))  # behind the proxy's acknowledgement, if it has sent one
+    # Reaches the leader after the proxy's acknowledgement, if there is one.
+    await reader.read(statfs=pb.StatFs(ino=reader.root))
     assert site.unfinished
     reader.thaw()
-    ino_of(await making)
+    ino_of(await creating)
 
 
-async def test_a_slow_mount_delays_only_the_changes_of_what_it_has_cached(site: Site) -> None:
+async def test_a_slow_mount_delays_only_changes_to_directories_it_has_cached(site: Site) -> None:
     author, slow, quick = await site.mount(site.leader), *[await site.mount(site.followers[0]) for _ in range(2)]
-    one, other = await author.mkdir(b"one"), await author.mkdir(b"other")
-    await slow.lookup(b"f", one), await quick.lookup(b"f", other)
+    slow_dir, quick_dir = await author.mkdir(b"one"), await author.mkdir(b"other")
+    await slow.lookup(b"f", slow_dir), await quick.lookup(b"f", quick_dir)
     slow.frozen = True
-    delayed = asyncio.create_task(author.create(b"f", one))
+    delayed = asyncio.create_task(author.create(b"f", slow_dir))
     await slow.until(lambda: slow.told("inval_entry"))
-    ino_of(await author.create(b"f", other))
+    ino_of(await author.create(b"f", quick_dir))
     assert not delayed.done()
     slow.thaw()
     ino_of(await delayed)
@@ -118,18 +120,20 @@ async def test_a_read_at_a_proxy_recalls_an_exclusive_lease_of_another_mount(sit
     leased = await holder.mkdir(b"leased")
     assert (await holder.lookup(b"f", leased)).errno
     listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
-    assert [(one.name, one.attr) for one in listing.entries] == [(b"leased", b"")]
+    assert [(entry.name, entry.attr) for entry in listing.entries] == [(b"leased", b"")]
     assert not holder.told("recall")
     await reader.lookup(b"leased")
-    assert [one.ino for one in holder.told("recall")] == [leased]
+    assert [recall.ino for recall in holder.told("recall")] == [leased]
 
     assert (await holder.read(acquire_lease=pb.AcquireLease(ino=leased, entries_max=9))).HasField("lease")
-    assert leased in [one.ino for one in reader.told("inval_inode")]
+    assert leased in [invalidation.ino for invalidation in reader.told("inval_inode")]
     await reader.lookup(b"f", leased)
-    assert [one.ino for one in holder.told("recall")] == [leased, leased]
+    assert [recall.ino for recall in holder.told("recall")] == [leased, leased]
 
 
-async def test_a_leaseholder_renews_at_the_leader_until_it_holds_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_proxied_mount_renews_at_the_leader_while_it_has_exclusive_leases(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The leader revokes the leases of a session that it has not heard from."""
     holder = await site.mount(site.followers[0], leases=True)
     await holder.renew()
@@ -149,33 +153,33 @@ async def test_a_listing_at_a_proxy_omits_attributes_that_its_lease_does_not_cov
     file, _ = ino_of(await author.create(b"linked")), await author.create(b"plain")
     await author.change(link=pb.Link(ino=file, parent=await author.mkdir(b"d"), name=b"again"))
     listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
-    assert [one.name for one in listing.entries if one.attr] == [b"plain"]
+    assert [entry.name for entry in listing.entries if entry.attr] == [b"plain"]
     await reader.lookup(b"linked")
     await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
-    assert file in [one.ino for one in reader.told("inval_inode")]
+    assert file in [invalidation.ino for invalidation in reader.told("inval_inode")]
 
 
-async def test_a_listing_by_name_at_a_proxy_recalls_the_directory_and_omits_the_same_attributes(site: Site) -> None:
+async def test_a_listing_by_name_at_a_proxy_recalls_and_omits_unleased_attributes(site: Site) -> None:
     holder, reader = await site.mount(site.leader, leases=True), await site.mount(site.followers[0])
     leased = await holder.mkdir(b"leased")
     await holder.create(b"a0", leased), await holder.mkdir(b"a", leased), await holder.create(b"a.txt", leased)
     first = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=b"", limit=2))
-    assert leased in [one.ino for one in holder.told("recall")]
+    assert leased in [recall.ino for recall in holder.told("recall")]
     rest = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=first.next_name))
-    found = [(one.name, bool(one.attr)) for one in (*first.entries, *rest.entries)]
-    assert (found, first.eof, rest.eof) == ([(b"a.txt", True), (b"a", False), (b"a0", True)], False, True)
+    listed = [(entry.name, bool(entry.attr)) for entry in (*first.entries, *rest.entries)]
+    assert (listed, first.eof, rest.eof) == ([(b"a.txt", True), (b"a", False), (b"a0", True)], False, True)
 
 
-async def test_a_file_that_the_leader_has_shown_is_watched_at_the_proxy(site: Site) -> None:
+async def test_a_file_opened_through_the_leader_is_watched_at_the_proxy(site: Site) -> None:
     author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
     file = ino_of(await author.create(b"f"))
     ino_of(await reader.read(open=pb.Open(ino=file)))
     await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
-    assert [one.ino for one in reader.told("inval_inode")] == [file]
+    assert [invalidation.ino for invalidation in reader.told("inval_inode")] == [file]
 
 
 async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -> None:
-    """L6."""
+    """Checks invariant L6."""
     author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
     file = ino_of(await author.create(b"f"))
     await reader.lookup(b"f")
@@ -184,7 +188,7 @@ async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -
     assert site.leader.server.leader_state.tables.open_files.may_be_open(reader.attached.session, file)
 
 
-async def test_a_cached_open_at_a_proxy_saves_a_checkpoint_from_a_policy(site: Site) -> None:
+async def test_a_policy_skips_a_checkpoint_with_a_cached_open_at_a_proxy(site: Site) -> None:
     author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
     state, root = site.leader.server.leader_state, reads.getattr(site.leader.server.store, author.root)
     file = ino_of(await author.create(b"f", await author.mkdir(b"c1")))
@@ -199,7 +203,7 @@ async def test_a_cached_open_at_a_proxy_saves_a_checkpoint_from_a_policy(site: S
     assert state.background.policies.last_pass(root.volume, root.ino).skipped == {"open": 1}
 
 
-async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -> None:
+async def test_a_proxy_enforces_a_grant_and_its_revocation(site: Site) -> None:
     admin, proxy = await site.mount(site.leader), site.followers[0]
     inside, secret = await admin.mkdir(b"inside"), ino_of(await admin.create(b"secret"))
     certs = proxy.data.parent / "certs"
@@ -218,20 +222,20 @@ async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -
     await tenant.close()
 
 
-async def test_a_revoked_token_ends_at_a_proxy(site: Site) -> None:
+async def test_revoking_a_token_ends_its_stream_at_a_proxy(site: Site) -> None:
     proxy = site.followers[0]
     token = signed(proxy.data.parent / "certs", "admin", limit=LIMIT | {"name": "admin", "volume": site.volume, "path": ""})
     bearer = await site.mount(proxy, token=token)
     async with site.leader.harness.admin_stub() as stub:
         await stub.RevokeToken(admin_pb2.RevokeTokenRequest(token=token))
     assert (await bearer.ending())[1] == "denied"
-    for node, why in ((proxy, "not-leader"), (site.leader, "was revoked")):  # a proxy leaves refusals to the leader
-        with pytest.raises(Disconnected, match=why):
+    for node, reason in ((proxy, "not-leader"), (site.leader, "was revoked")):  # a proxy leaves refusals to the leader
+        with pytest.raises(Disconnected, match=reason):
             await node.harness.stranger().attach(site.volume, token=token, acknowledges=True, any_node=True)
 
 
-async def test_only_a_node_gets_a_link(site: Site) -> None:
-    """Its end could claim any identity."""
+async def test_only_a_node_may_open_a_proxy_link(site: Site) -> None:
+    """The proxy's end of a link can claim any identity."""
     stranger = site.leader.harness.stranger()  # an administrator
     await stranger.write(link.REQUEST)
     assert "only from its cluster's nodes" in (await stranger.ending())[2]
@@ -241,7 +245,8 @@ async def test_only_a_node_gets_a_link(site: Site) -> None:
 async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
     proxy = site.followers[0]
     mount = await site.mount(proxy)
-    [session] = [one for one in proxy.server._leadership.proxy_state.tables.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
+    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
+    [session] = [candidate for candidate in sessions if candidate.id == mount.attached.session]
     stream = session.stream
     await mount.send(pb.ClientFrame(leaving=True))
     await mount.ending()
@@ -249,10 +254,10 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
 
 
 @pytest.mark.full
-async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
+async def test_a_failover_keeps_proxied_connections_and_caches_without_reattaching(tmp_path, monkeypatch) -> None:
     from keelfs.metaserver.proxy import proxied_sessions
 
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "vol")
         await site.leader.harness.make_volume("other")
@@ -267,7 +272,7 @@ async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(t
         await site.transfer_leadership(second)
         end = await raw.next("end")
         assert (end.reason, end.stays) == ("attach-again", True)
-        raw.send(renew=True)  # as if it had been on its way
+        raw.send(renew=True)  # as if this frame had already been in flight
         attach.session, attach.secret = attached.session, attached.secret
         raw.send(attach=attach)
         assert (await raw.next("attached")).resumed
@@ -275,21 +280,22 @@ async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(t
         state = second.server.leader_state
         await until(lambda: not state.leases.grace(attached.volume_id), "the end of the grace period")
         assert state.sessions.get(idle.attached.session).awaited
-        assert not state.leases.is_late(idle.attached.session)  # it was vouched for, and not given up
+        # The proxy vouched for the session, so the leader did not time it out.
+        assert not state.leases.is_late(idle.attached.session)
         await idle.renew()
         author, idle.frozen = await site.mount(second), True
-        making = asyncio.create_task(author.create(b"f"))
+        creating = asyncio.create_task(author.create(b"f"))
         await idle.until(lambda: idle.told("inval_entry"))
         assert site.unfinished
         idle.thaw()
-        assert ino_of(await making) == ino_of(await idle.lookup(b"f"))
+        assert ino_of(await creating) == ino_of(await idle.lookup(b"f"))
 
         with pytest.raises(Disconnected, match="attach-again"):
             await idle.create(b"g")
         raw.writer.transport.abort()
 
 
-async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_path, monkeypatch) -> None:
+async def test_without_a_leader_a_node_serves_only_snapshots(tmp_path, monkeypatch) -> None:
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
@@ -302,14 +308,14 @@ async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_pat
         ino_of(await live.lookup(b"d"))
 
         leader = site.leader
-        monkeypatch.setattr(leader.server, "_hand_over", AsyncMock())  # a successor would have the mounts attach again
+        monkeypatch.setattr(leader.server, "_hand_over", AsyncMock())  # a successor would make the mounts reattach
         await site.followers[1].stop(), await leader.stop()
         waiting = asyncio.create_task(live.lookup(b"d"))
         resumed = {"session": before.attached.session, "secret": before.attached.secret}
         for attach in (None, {}, resumed):
-            one = before if attach is None else await site.mount(proxy, subdir=b"d@s", **attach)
-            await one.renew()
-            assert ino_of(await one.lookup(b"f")) == ino_of(await one.read(open=pb.Open(ino=file))) == file
+            mount = before if attach is None else await site.mount(proxy, subdir=b"d@s", **attach)
+            await mount.renew()
+            assert ino_of(await mount.lookup(b"f")) == ino_of(await mount.read(open=pb.Open(ino=file))) == file
         with pytest.raises(Disconnected, match="not-leader"):
             await proxy.harness.stranger().attach("other", acknowledges=True, any_node=True)
         assert not waiting.done() or waiting.exception()

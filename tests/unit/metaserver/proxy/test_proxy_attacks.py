@@ -56,22 +56,25 @@ def uplink_of(proxy: Node) -> Any:
 
 @contextlib.contextmanager
 def behind(proxy: Node) -> Iterator[list[uplink.Uplink]]:
-    """The node's links see a state that does not advance, as with a full disk. Yields a link for each frame that waits."""
+    """Make the proxy's state appear stalled to its links, as with a full disk.
+
+    Yields a list that receives the link of each undelivered frame.
+    """
     store, deliver, stuck = state_of(proxy)._resources.store, uplink.Uplink._deliver, []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(uplink.Uplink, "_deliver", lambda self: stuck.append(self) if self._store is store else deliver(self))
         yield stuck
-    for one in stuck:
-        one._deliver()
+    for stuck_link in stuck:
+        stuck_link._deliver()
 
 
 async def snapshot(cluster: Site, files: int = 1) -> list[int]:
-    """Makes d@s."""
+    """Create the directory `d` with `files` files, and its snapshot `d@s`. Return the files' inode numbers."""
     author = await cluster.mount(cluster.leader)
     directory = await author.mkdir(b"d")
-    made = [ino_of(await author.create(b"f%d" % at, directory)) for at in range(files)]
+    inos = [ino_of(await author.create(b"f%d" % number, directory)) for number in range(files)]
     assert not (await author.change(create_snapshot=pb.CreateSnapshot(ino=directory, name=b"s"))).errno
-    return made
+    return inos
 
 
 @contextlib.asynccontextmanager
@@ -104,7 +107,7 @@ async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Si
         assert (await mount.ending())[1] == "denied"
 
 
-async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_it(cluster: Site) -> None:
+async def test_a_move_out_of_a_grant_waits_until_the_proxies_have_applied_it(cluster: Site) -> None:
     """The proxy has leases only on the directories that its mounts read, and not on those above."""
     author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
     inside, outside = await author.mkdir(b"inside"), await author.mkdir(b"outside")
@@ -123,13 +126,13 @@ async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_i
 
 
 @pytest.mark.full
-async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limit(cluster: Site, monkeypatch) -> None:
+async def test_files_opened_in_snapshots_count_toward_a_tenants_limit(cluster: Site, monkeypatch) -> None:
     await snapshot(cluster, files=3)
     proxy = cluster.followers[0]
     monkeypatch.setattr(budgets, "OPEN_MAX", 1)
     monkeypatch.setattr(open_files, "RESTRICTED_MAX", 2)
     async with tenant(cluster, proxy, "", b"d@s") as mount:
-        opens = [pb.Open(ino=ino_of(await mount.lookup(b"f%d" % at))) for at in range(3)]
+        opens = [pb.Open(ino=ino_of(await mount.lookup(b"f%d" % number))) for number in range(3)]
         ino_of(await mount.read(open=opens[0])), ino_of(await mount.read(open=opens[1]))
         await until(lambda: state_of(proxy).tables.open_files.is_full(mount.attached.session), "a survey")
         assert (await mount.read(open=opens[2])).errno == errno.ENFILE
@@ -138,7 +141,7 @@ async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limi
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["open", "attach"])
 async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
-    """L6. The file is outside its grant by then."""
+    """Checks invariant L6. The file is already outside the tenant's grant when the open is reported."""
     author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
     inside = await author.mkdir(b"inside")
     file = ino_of(await author.create(b"f", inside))
@@ -150,15 +153,20 @@ async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move
         if how == "open":
             await mount.read(open=pb.Open(ino=file), at_once=True)
         else:
-            again, proof = Mount(proxy.listen, mount._tls), {"session": mount.attached.session, "secret": mount.attached.secret}
-            await again.attach(cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof)
-            await again.close()
+            resumed, proof = (
+                Mount(proxy.listen, mount._tls),
+                {"session": mount.attached.session, "secret": mount.attached.secret},
+            )
+            await resumed.attach(
+                cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof
+            )
+            await resumed.close()
         moving.cancel()
         assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
 
 
-async def test_a_proxy_that_is_behind_delays_no_change_and_serves_no_snapshot(cluster: Site) -> None:
-    """It asks for one link after the other."""
+async def test_a_lagging_proxy_delays_no_change_and_serves_no_snapshot(cluster: Site) -> None:
+    """A lagging proxy keeps opening new links."""
     await snapshot(cluster)
     proxy = cluster.followers[0]
     mount, first = await cluster.mount(proxy, subdir=b"d@s"), uplink_of(proxy)
@@ -194,21 +202,21 @@ async def cut_off(proxy: Node) -> Any:
 async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(cluster: Site) -> None:
     await snapshot(cluster)
     proxy = cluster.followers[0]
-    before = await cluster.mount(proxy, subdir=b"d@s")
+    old_mount = await cluster.mount(proxy, subdir=b"d@s")
     async with cut_off(proxy):
-        since = await cluster.mount(proxy, subdir=b"d@s")
+        new_mount = await cluster.mount(proxy, subdir=b"d@s")
         state_of(proxy)._proxied._linked_s -= proxied_sessions.ALONE_S
-        for one in (before, since):
-            assert (await one.ending())[1] == "no-quorum"
-            for again in ({}, {"session": one.attached.session, "secret": one.attached.secret}):
+        for mount in (old_mount, new_mount):
+            assert (await mount.ending())[1] == "no-quorum"
+            for resume_args in ({}, {"session": mount.attached.session, "secret": mount.attached.secret}):
                 with pytest.raises(Disconnected, match="not-leader"):
                     await proxy.harness.stranger().attach(
-                        cluster.volume, subdir=b"d@s", acknowledges=True, any_node=True, **again
+                        cluster.volume, subdir=b"d@s", acknowledges=True, any_node=True, **resume_args
                     )
 
 
 @pytest.mark.full
-async def test_a_link_that_lasts_only_a_moment_renews_the_time_for_snapshots(cluster: Site) -> None:
+async def test_even_a_brief_link_resets_the_time_limit_for_serving_snapshots(cluster: Site) -> None:
     proxy = cluster.followers[0]
     await cluster.mount(proxy)  # the proxy has a link now
     proxied, outdated = state_of(proxy)._proxied, list[bool]()
@@ -218,11 +226,11 @@ async def test_a_link_that_lasts_only_a_moment_renews_the_time_for_snapshots(clu
     assert outdated == [False]
 
 
-async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -> None:
+async def test_reads_waiting_for_a_link_are_freed_when_their_stream_ends(cluster: Site) -> None:
     [file] = await snapshot(cluster)
     proxy = cluster.followers[0]
     mount = await cluster.mount(proxy, subdir=b"d@s")
-    [lane] = [one.stream.lane for one in state_of(proxy).tables.all_sessions() if one.id == mount.attached.session]
+    [lane] = [session.stream.lane for session in state_of(proxy).tables.all_sessions() if session.id == mount.attached.session]
     async with cut_off(proxy):
         await mount.send_requests(pb.Request(id=1, getattr=pb.GetAttr(ino=file)))
         await until(lambda: lane.stream.in_flight, "the read waits")
@@ -248,58 +256,58 @@ async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch
 
 @pytest.mark.full
 @pytest.mark.parametrize("towards", ["leader", "proxy"])
-async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: Site, monkeypatch, towards: str) -> None:
+async def test_a_mount_that_floods_a_slow_link_is_throttled_and_loses_nothing(cluster: Site, monkeypatch, towards: str) -> None:
     monkeypatch.setattr(link, "UNSENT_BYTES_MAX", 4 << 20)
     proxy, value, count = cluster.followers[0], bytes(60_000), 400
-    mount, near = await cluster.mount(proxy), uplink_of(proxy).link
-    [far] = [
-        one
-        for one in cluster.leader.server.leader_state.downlinks.links
-        if one._transport.get_extra_info("peername") == near._transport.get_extra_info("sockname")
+    mount, proxy_end = await cluster.mount(proxy), uplink_of(proxy).link
+    [leader_end] = [
+        candidate
+        for candidate in cluster.leader.server.leader_state.downlinks.links
+        if candidate._transport.get_extra_info("peername") == proxy_end._transport.get_extra_info("sockname")
     ]
     request = pb.Request(statfs=pb.StatFs(ino=mount.root))
     if towards == "leader":
-        sender, receiver, node = near, far, state_of(proxy)
+        sender, receiver, node = proxy_end, leader_end, state_of(proxy)
         request = pb.Request(getxattr=pb.GetXattr(ino=mount.root, name=b"keel." + value))
     else:
-        sender, receiver, node = far, near, cluster.leader.server.leader_state
+        sender, receiver, node = leader_end, proxy_end, cluster.leader.server.leader_state
 
-        def answer(query: Any, session: Any, stream: Any, asked: pb.Request) -> None:
-            stream.frame.responses.add(id=asked.id, data=value)
+        def answer(query: Any, session: Any, stream: Any, query_request: pb.Request) -> None:
+            stream.frame.responses.add(id=query_request.id, data=value)
             stream.account(len(value))
 
         monkeypatch.setitem(queries.QUERIES, "statfs", answer)
-    [stream] = [one.stream for one in node.tables.all_sessions() if one.id == mount.attached.session]
+    [stream] = [session.stream for session in node.tables.all_sessions() if session.id == mount.attached.session]
     receiver._transport.pause_reading()
-    asking = asyncio.gather(*[mount.ask([pb.Request.FromString(request.SerializeToString())]) for _ in range(count)])
+    responses = asyncio.gather(*[mount.ask([pb.Request.FromString(request.SerializeToString())]) for _ in range(count)])
     await until(
         lambda: stream.lane.held_bytes > count * len(value) * (1.2 if towards == "leader" else 0.2) or not sender.is_open,
         "the flood",
     )
     assert sender.is_open
     receiver._transport.resume_reading()
-    await asking
+    await responses
     await until(lambda: not stream.lane.held_bytes, "its memory is free")
 
 
-async def test_a_mount_that_does_not_read_keeps_no_other_from_attaching_again() -> None:
-    """Its stream has ended, but stays until the connection is cut."""
-    streams = [bare_stream(session=at) for at in range(2)]
-    returning = {one.session: SimpleNamespace(stream=one) for one in streams}
+async def test_a_mount_that_does_not_read_cannot_block_others_from_reattaching() -> None:
+    """The mount's stream has ended, but stays registered until its connection closes."""
+    streams = [bare_stream(session=number) for number in range(2)]
+    returning = {stream.session: SimpleNamespace(stream=stream) for stream in streams}
     sessions = SimpleNamespace(_reattaches=ReattachQueue(Mock()), _returning=returning, _local=())
     for _ in streams:
-        await proxied_sessions.ProxiedSessions._return(sessions, 1)
-    assert all(one.ending for one in streams)
+        await proxied_sessions.ProxiedSessions._reattach_idle(sessions, 1)
+    assert all(stream.ending for stream in streams)
 
 
 async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(cluster: Site, monkeypatch) -> None:
-    """A leader tells only attached sessions of their locks."""
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    """A leader sends lock grants only to attached sessions."""
+    monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
     proxy = cluster.followers[0]
     holder, waiter = await cluster.mount(cluster.leader), await cluster.mount(proxy)
     lock = pb.SetLock(ino=ino_of(await holder.create(b"f")), owner=1, type=fcntl.F_WRLCK, last=9, wait=True)
-    for one in (holder, waiter):
-        assert not (await one.change(set_lock=lock)).errno
+    for mount in (holder, waiter):
+        assert not (await mount.change(set_lock=lock)).errno
     await waiter.renew()
     state_of(proxy)._proxied._term = 0  # the next link is to another leader
     uplink_of(proxy).link.close()
@@ -308,26 +316,26 @@ async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(c
 
 
 @pytest.mark.full
-async def test_a_seq_that_the_link_cannot_carry_is_refused(cluster: Site) -> None:
-    """It would stop the leader."""
+async def test_a_seq_too_large_for_the_link_is_refused(cluster: Site) -> None:
+    """Otherwise it would crash the leader."""
     reader, author = await cluster.mount(cluster.followers[0]), await cluster.mount(cluster.leader)
     await reader.lookup(b"f")
-    making = pb.Request(seq=1 << 63, create=pb.Create(parent=author.root, name=b"f", mode=0o644))
-    assert (await author.ask([making], acked_seq=(1 << 63) - 1))[0].errno == errno.EINVAL
+    create = pb.Request(seq=1 << 63, create=pb.Create(parent=author.root, name=b"f", mode=0o644))
+    assert (await author.ask([create], acked_seq=(1 << 63) - 1))[0].errno == errno.EINVAL
 
 
 async def test_a_cached_open_is_presumed_again_when_its_file_loses_another_name(cluster: Site) -> None:
-    """L6. The presumption of the rename is over at the leader when the file is removed."""
+    """Checks invariant L6. The open that the leader presumed at the rename has expired by the time of the unlink."""
     author, reader = await cluster.mount(cluster.leader), await cluster.mount(cluster.followers[0])
-    file, held = ino_of(await author.create(b"f")), cluster.leader.server.leader_state.tables.open_files
+    file, open_table = ino_of(await author.create(b"f")), cluster.leader.server.leader_state.tables.open_files
     await reader.lookup(b"f")
     reader.holds_follow = True
     with pytest.MonkeyPatch.context() as patch:
-        presume = held.presume
-        patch.setattr(held, "presume", lambda ino, sessions: presume(0, sessions))
+        presume = open_table.presume
+        patch.setattr(open_table, "presume", lambda ino, sessions: presume(0, sessions))
         await author.change(rename=pb.Rename(parent=author.root, name=b"f", parent2=author.root, name2=b"g"))
     await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"g"))], released=[file])
-    assert held.may_be_open(reader.attached.session, file)
+    assert open_table.may_be_open(reader.attached.session, file)
 
 
 async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(cluster: Site) -> None:
@@ -359,16 +367,16 @@ async def test_a_path_that_leaves_a_snapshot_is_resolved_by_the_leader(cluster: 
 
 @pytest.mark.full
 @pytest.mark.parametrize("consistency", [{}, {"consistency": pb.LOCAL}], ids=["default", "local"])
-async def test_without_a_leader_a_live_directory_is_no_snapshot_whatever_its_name(cluster: Site, consistency: Any) -> None:
+async def test_without_a_leader_a_live_directory_named_snapshots_is_not_served(cluster: Site, consistency: Any) -> None:
     proxy = cluster.followers[0]
     await (await cluster.mount(proxy)).mkdir(b".snapshots")
     async with cut_off(proxy):
         attach = {"subdir": b".snapshots", "acknowledges": True, "any_node": True, **consistency}
         with pytest.raises(Disconnected, match="not-leader"):
             await proxy.harness.stranger().attach(cluster.volume, **attach)
-        [left] = [one for one in state_of(proxy).sessions if one.root < 1 << 48 and not one.closing][-1:]
+        [leftover] = [session for session in state_of(proxy).sessions if session.root < 1 << 48 and not session.closing][-1:]
         with pytest.raises(Disconnected, match="no-session"):
-            await proxy.harness.stranger().attach(cluster.volume, session=left.id, secret=left.secret, **attach)
+            await proxy.harness.stranger().attach(cluster.volume, session=leftover.id, secret=leftover.secret, **attach)
 
 
 async def refuses_snapshots(node: Node, volume: str) -> bool:
@@ -380,9 +388,9 @@ async def refuses_snapshots(node: Node, volume: str) -> bool:
 
 
 @pytest.mark.full
-async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins_again(tmp_path) -> None:
-    async with grown(tmp_path, ("n1", "n2", "n3", "n4")) as made:
-        cluster = Site(made, "other")
+async def test_removed_restarted_and_long_isolated_nodes_serve_no_snapshots(tmp_path) -> None:
+    async with grown(tmp_path, ("n1", "n2", "n3", "n4")) as all_nodes:
+        cluster = Site(all_nodes, "other")
         await cluster.leader.harness.make_volume("other")
         await snapshot(cluster)
         leader, (removed, restarted, unused) = cluster.leader, cluster.followers
@@ -406,40 +414,40 @@ async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins
 
 @pytest.mark.full
 async def test_an_attach_waits_for_its_turn_on_a_congested_link(cluster: Site) -> None:
-    """It may have 8 MiB. The link's own items must not queue behind hundreds of them."""
+    """An attach can be as large as 8 MiB. The link's own items must not queue behind hundreds of attaches."""
     proxy = cluster.followers[0]
     await cluster.mount(proxy)
-    near, sessions = uplink_of(proxy), cluster.leader.server.leader_state.sessions
-    channels, before = set(near._channels), {one.id for one in sessions}
-    near.link.pause_writing()
+    proxy_uplink, sessions = uplink_of(proxy), cluster.leader.server.leader_state.sessions
+    channels, before = set(proxy_uplink._channels), {session.id for session in sessions}
+    proxy_uplink.link.pause_writing()
     try:
         attaching = asyncio.create_task(cluster.mount(proxy))
-        await until(lambda: near._channels.keys() - channels, "the attach")
+        await until(lambda: proxy_uplink._channels.keys() - channels, "the attach")
         for _ in range(2):
             confirmed = asyncio.get_running_loop().create_future()
-            near.confirm(confirmed.set_result)
+            proxy_uplink.confirm(confirmed.set_result)
             assert await confirmed
-        assert {one.id for one in sessions} <= before
+        assert {session.id for session in sessions} <= before
     finally:
-        near.link.resume_writing()
+        proxy_uplink.link.resume_writing()
     await attaching
 
 
-async def test_a_proxy_learns_of_the_end_of_a_stream_that_is_shed_on_a_congested_link(cluster: Site) -> None:
+async def test_the_end_of_a_shed_stream_reaches_the_proxy_over_a_congested_link(cluster: Site) -> None:
     mount, leader = await cluster.mount(cluster.followers[0]), cluster.leader.server.leader_state
     session, links = leader.sessions.get(mount.attached.session), tuple(leader.downlinks.links)
     stream = session.stream
-    for one in links:
-        one.pause_writing()
+    for leader_end in links:
+        leader_end.pause_writing()
     stream.end(EXPIRED)
     await until(lambda: session.stream is None, "the last frame waits")
     stream.lane.shed()
-    for one in links:
-        one.resume_writing()
+    for leader_end in links:
+        leader_end.resume_writing()
     assert (await mount.ending())[1] == EXPIRED.reason
 
 
-async def test_attaches_that_find_no_link_leave_nothing_behind(monkeypatch) -> None:
+async def test_an_attach_that_times_out_waiting_for_a_link_leaks_no_waiter(monkeypatch) -> None:
     monkeypatch.setattr(proxied_sessions, "_LINK_S", 0.0)
     current = uplink.CurrentLink()
     assert await proxied_sessions.ProxiedSessions._linked(Mock(_link=current, _sessions={})) is None
@@ -447,76 +455,79 @@ async def test_attaches_that_find_no_link_leave_nothing_behind(monkeypatch) -> N
 
 
 @pytest.mark.full
-async def test_a_proxy_asks_ever_less_often_for_a_link_that_is_refused_and_says_so_once(cluster: Site, monkeypatch) -> None:
-    proxy, asked_s, log, ticks = cluster.followers[0], [], Mock(), itertools.count()
+async def test_a_proxy_backs_off_and_warns_once_if_its_link_is_refused(cluster: Site, monkeypatch) -> None:
+    proxy, attempts_s, log, ticks = cluster.followers[0], [], Mock(), itertools.count()
     await cluster.mount(proxy)
     proxied = state_of(proxy)._proxied
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(downlink.Downlinks, "admits", lambda self, caller: False)
-        why = await proxied._follow(cluster.leader.member)
-    assert "refuses" in why
+        reason = await proxied._follow(cluster.leader.member)
+    assert "refuses" in reason
 
     async def refused(leader: Any) -> str:
-        asked_s.append(next(ticks) / 20)
-        return why
+        attempts_s.append(next(ticks) / 20)
+        return reason
 
-    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_POLL_S", 0)
     monkeypatch.setattr(proxied_sessions, "_log", log)
     sessions = Mock(_follow=refused, _is_outdated=False, _resources=Mock(clock=lambda: next(ticks) / 20))
     running = asyncio.create_task(proxied_sessions.ProxiedSessions.run(sessions))
-    await until(lambda: len(asked_s) > 25, "the attempts")
+    await until(lambda: len(attempts_s) > 25, "the attempts")
     running.cancel()
-    assert (asked_s[25] - asked_s[24] >= 1, log.warning.call_count) == (True, 1)
+    assert (attempts_s[25] - attempts_s[24] >= 1, log.warning.call_count) == (True, 1)
 
 
-async def test_mounts_return_at_the_full_rate_after_a_failover(monkeypatch) -> None:
-    """The rate is 1.5 for each look here."""
-    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 1.5)
-    near = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False]))
-    sessions = Mock(_sessions={}, _leader=lambda: None, _return=AsyncMock())
-    sessions._link.get, sessions._resources.clock = lambda: near, lambda: near.is_trusted.call_count
-    await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
-    assert sum(call.args[0] for call in sessions._return.call_args_list) in (14, 15)
+async def test_mounts_reattach_at_the_configured_rate_after_a_failover(monkeypatch) -> None:
+    """The rate is 1.5 mounts per poll here, so fractions must carry over."""
+    monkeypatch.setattr(proxied_sessions, "_POLL_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 1.5)
+    proxy_uplink = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False]))
+    sessions = Mock(_sessions={}, _leader=lambda: None, _reattach_idle=AsyncMock())
+    sessions._link.get, sessions._resources.clock = lambda: proxy_uplink, lambda: proxy_uplink.is_trusted.call_count
+    await proxied_sessions.ProxiedSessions._maintain_link(sessions, proxy_uplink, Mock())
+    assert sum(call.args[0] for call in sessions._reattach_idle.call_args_list) in (14, 15)
 
 
 @pytest.mark.parametrize(("mounts", "first_s"), [(1, 3), (3000, 6), (30_000, 8)])
-async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypatch, mounts: int, first_s: int) -> None:
-    """Early returns competed for the CPU while all programs waited. The link is in use after 2 s."""
-    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
-    near, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []
+async def test_a_crowd_reattaches_only_after_a_delay_for_vouching(monkeypatch, mounts: int, first_s: int) -> None:
+    """Regression: early reattaches competed for the CPU while all programs waited. The link here is usable after 2 s."""
+    monkeypatch.setattr(proxied_sessions, "_POLL_S", 0)
+    proxy_uplink, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []
     sessions = Mock(_sessions=range(mounts), _leader=lambda: None)
-    sessions._resources.clock = clock = lambda: near.is_trusted.call_count
-    sessions._link.get = lambda: near if clock() > 2 else None
-    sessions._return = AsyncMock(side_effect=lambda count: returns.append((clock(), count)))
-    await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
+    sessions._resources.clock = clock = lambda: proxy_uplink.is_trusted.call_count
+    sessions._link.get = lambda: proxy_uplink if clock() > 2 else None
+    sessions._reattach_idle = AsyncMock(side_effect=lambda count: returns.append((clock(), count)))
+    await proxied_sessions.ProxiedSessions._maintain_link(sessions, proxy_uplink, Mock())
     assert returns[0][0] == first_s
-    assert max(count for _, count in returns) == proxied_sessions._RETURNS_PER_S  # the wait has earned no burst
+    # The delay is not made up for by a burst.
+    assert max(count for _, count in returns) == proxied_sessions._REATTACHES_PER_S
 
 
 @pytest.mark.full
-async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:
+async def test_an_ended_stream_is_freed_without_garbage_collection(site: Site, monkeypatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.budgets.LEASE_S", 0)
     mount = await site.mount(proxy := site.followers[0])
     sessions = [*state_of(proxy).tables.all_sessions(), *site.leader.server.leader_state.sessions]
-    streams = [weakref.ref(one.stream) for one in sessions if one.id == mount.attached.session]
+    streams = [weakref.ref(session.stream) for session in sessions if session.id == mount.attached.session]
     assert len(streams) == 2
     gc.disable()
     try:
         await mount.close()
-        await until(lambda: not any(one() for one in streams), "the end of both streams")
+        await until(lambda: not any(reference() for reference in streams), "the end of both streams")
     finally:
         gc.enable()
 
 
-async def test_a_long_frame_is_passed_on_in_parts_and_in_order(cluster: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_long_frame_is_forwarded_in_parts_and_in_order(cluster: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     mount, parts, pass_on = await cluster.mount(cluster.followers[0]), list[int](), proxied_session.ProxiedSession.pass_on
     monkeypatch.setattr(
-        proxied_session.ProxiedSession, "pass_on", lambda *given: (parts.append(len(given[2])), pass_on(*given))[1]
+        proxied_session.ProxiedSession, "pass_on", lambda *args: (parts.append(len(args[2])), pass_on(*args))[1]
     )
     ino = ino_of(await mount.create(b"long"))
-    changes = [pb.SetXattr(ino=ino, name=b"user.a", value=bytes([at]) * 30_000) for at in range(5)]
-    answers = await mount.ask([pb.Request(seq=mount.seq + 1 + at, setxattr=one) for at, one in enumerate(changes)])
+    changes = [pb.SetXattr(ino=ino, name=b"user.a", value=bytes([number]) * 30_000) for number in range(5)]
+    answers = await mount.ask(
+        [pb.Request(seq=mount.seq + 1 + number, setxattr=change) for number, change in enumerate(changes)]
+    )
     assert [count for count in parts if count][-3:] == [2, 2, 1]
-    assert not any(one.errno for one in answers)
+    assert not any(answer.errno for answer in answers)
     assert (await mount.read(getxattr=pb.GetXattr(ino=ino, name=b"user.a"))).data == changes[-1].value

@@ -31,7 +31,7 @@ def at_follower(site: Site, path=""):
 
 async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(site: Site, monkeypatch) -> None:
     opened, open_channel = [], relay.open_channel
-    monkeypatch.setattr(relay, "open_channel", lambda *given: opened.append(given) or open_channel(*given))
+    monkeypatch.setattr(relay, "open_channel", lambda *args: opened.append(args) or open_channel(*args))
     await (await site.mount(site.leader)).mkdir(b"a")
     async with at_follower(site, "a") as call:
         for _ in range(20):
@@ -43,7 +43,9 @@ async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(s
 
 
 async def require_confined(admin: Line, call: Line, volume: str) -> None:
-    """Check Meta with an administrator's certificate, and with a token for the directory "a"."""
+    """Assert that the token of `call` confines its `Meta` calls to the directory "a". `admin` has an administrator's
+    certificate.
+    """
     await admin.ok("Meta.MkDir", volume=volume, path="/a")
     outside = (await admin.ok("Meta.MkDir", volume=volume, path="/b")).attributes.inode
     await asyncio.gather(*(call.ok("Meta.Create", volume=volume, path=f"/a/{number}") for number in range(20)))
@@ -62,7 +64,7 @@ async def test_meta_works_through_a_follower_until_the_token_is_revoked(site: Si
         assert (await call("Meta.GetAttr", volume=site.volume, path="/a")).code is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_hops_are_limited_and_only_nodes_count_them(site: Site) -> None:
+async def test_relay_hops_are_limited_and_a_clients_hop_count_is_ignored(site: Site) -> None:
     hops, pem = (relay.HOPS_KEY, "+" * relay.HOPS_MAX), relay.certificates(site.leader.server.config.tls)
     async with at_follower(site) as call, relay.open_channel(site.followers[0].admin, pem) as channel:
         call.metadata += (hops,)
@@ -98,7 +100,7 @@ async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, mo
         finally:
             events.put_nowait("ended")
 
-    monkeypatch.setattr(ChangelogService, "_reported", hang)
+    monkeypatch.setattr(ChangelogService, "_collect_journals", hang)
     async with at_follower(site) as call, asyncio.timeout(50):
         syncing = asyncio.create_task(call("Changelog.Sync", volume=site.volume))
         assert await events.get() == "began"

@@ -1,4 +1,4 @@
-"""After a failover, a proxy has its mounts attach again a few at a time."""
+"""After a failover, a proxy makes its mounts reattach a few at a time."""
 
 # ruff: noqa: SLF001
 from __future__ import annotations
@@ -17,7 +17,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.waiting import until
-from tests.unit.metaserver.proxy.proxied_client import client, look, patient, state_at
+from tests.unit.metaserver.proxy.proxied_client import client, patient, stat_root, state_at
 from tests.unit.metaserver.proxy_site import Raw, Site
 from tests.unit.metaserver.raft_nodes import grown
 
@@ -26,10 +26,10 @@ __all__ = ["patient"]  # fixtures
 
 @pytest.fixture
 def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only an attach frees it. The mounts outlast a slow failover."""
+    """Allow a single reattach slot, which only an attach frees. Leases are long enough to survive a slow failover."""
     monkeypatch.setattr("keelfs.metaserver.serving.session_streams.LEASE_S", 1000)
     monkeypatch.setattr("keelfs.client.session.cache_lease.TRUSTED_S", 1000)
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
     monkeypatch.setattr(reattach_queue, "SLOTS", 1)
     monkeypatch.setattr(reattach_queue, "SLOT_S", 1000)
 
@@ -37,29 +37,29 @@ def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.full
 @pytest.mark.usefixtures("one_slot")
 async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypatch) -> None:
-    """When 3,300 mounts attached at once, the link closed."""
+    """Regression: when 3,300 mounts attached at once, the link closed."""
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         proxy, successor = site.followers
-        second, gone, first = await site.mount(proxy), await site.mount(proxy), await Raw().connect(proxy)
+        second, departing, first = await site.mount(proxy), await site.mount(proxy), await Raw().connect(proxy)
         first.send(attach=(attach := pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)))
         attached = await first.next("attached", greeted=False)
         first.send(renew=True)
-        await asyncio.gather(second.renew(), gone.renew())
-        await until(lambda: not any(one.may_lease for one in state_at(proxy).tables.forwarded.values()), "the renewals")
+        await asyncio.gather(second.renew(), departing.renew())
+        await until(lambda: not any(session.may_lease for session in state_at(proxy).tables.forwarded.values()), "the renewals")
         await site.transfer_leadership(successor)
         state = await until(lambda: successor.server.leader_state, "a new leader")
         await until(lambda: state.sessions.get(second.attached.session).is_vouched, "the proxy to vouch")
 
         first.send(requests=[(statfs := pb.Request(id=1, statfs=pb.StatFs(ino=attached.root))).SerializeToString()])
         assert (await first.next("end")).reason == "attach-again"
-        await gone.send_requests(statfs)
-        await gone.renew()
-        await gone.close()
+        await departing.send_requests(statfs)
+        await departing.renew()
+        await departing.close()
         queue = state_at(proxy)._proxied._reattaches
         await until(lambda: not queue._waiting, "the queue to forget that mount")
-        # If the leader could get this, the mount's renewals would have to go there.
+        # If this request could reach the leader, the mount's renewals would have to go there too.
         await second.send_requests(pb.Request(id=99, seq=1, mkdir=pb.MkDir(parent=second.root, name=b"d", mode=0o755)))
         await second.renew()
 
@@ -75,50 +75,57 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
 @pytest.mark.full
 @pytest.mark.usefixtures("one_slot")
 @pytest.mark.parametrize("new_leader", ["the proxy", "another node"])
-async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_path, monkeypatch, new_leader: str) -> None:
-    """A proxy that leads does not see the next attach of its mounts."""
+async def test_requests_sent_before_the_new_link_exists_are_all_answered(tmp_path, monkeypatch, new_leader: str) -> None:
+    """If the proxy itself becomes the leader, its mounts' next attaches bypass the proxy."""
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         proxy, other = site.followers
         await (await site.mount(proxy)).close()  # the proxy has the volume and a link now
         async with client(site, proxy, proxy.listen) as first, client(site, proxy, proxy.listen) as second:
-            await asyncio.gather(look(first), look(second))
+            await asyncio.gather(stat_root(first), stat_root(second))
             state = state_at(proxy)
-            await until(lambda: not any(one.must_attach_at_once for one in state.tables.forwarded.values()), "the renewals")
-            sessions, held = state._proxied, []
+            await until(
+                lambda: not any(session.must_attach_at_once for session in state.tables.forwarded.values()), "the renewals"
+            )
+            sessions, new_links = state._proxied, []
             on_linked = sessions._on_linked
-            monkeypatch.setattr(sessions, "_on_linked", held.append)
+            monkeypatch.setattr(sessions, "_on_linked", new_links.append)
             await site.transfer_leadership(proxy if new_leader == "the proxy" else other)
-            await until(lambda: held, "a new link")
-            made = [one.change(pb.Request(unlink=pb.Unlink(parent=one.root, name=b"f"))) for one in (first, second)]
-            await until(lambda: sum(len(list(one)) for one in sessions._reattaches._waiting.values()) == 2, "the requests")
+            await until(lambda: new_links, "a new link")
+            unlinks = [mount.change(pb.Request(unlink=pb.Unlink(parent=mount.root, name=b"f"))) for mount in (first, second)]
+            await until(
+                lambda: sum(len(list(waiters)) for waiters in sessions._reattaches._waiting.values()) == 2, "the requests"
+            )
             monkeypatch.setattr(sessions, "_on_linked", on_linked)
-            on_linked(held[-1])
-            answers = await asyncio.wait_for(asyncio.gather(*made, return_exceptions=True), 60)
-            assert [one.errno for one in answers] == [errno.ENOENT] * 2
+            on_linked(new_links[-1])
+            answers = await asyncio.wait_for(asyncio.gather(*unlinks, return_exceptions=True), 60)
+            assert [answer.errno for answer in answers] == [errno.ENOENT] * 2
 
 
 def queued(*names: str) -> tuple[ReattachQueue, set[int], list[Stream]]:
-    """Streams of these identities that have asked without a link, which is there now. The set gets their heartbeats."""
+    """Queue one stream per identity in `names` while there is no link, then provide the link.
+
+    Returns the queue, the set of sessions for which it sends heartbeats, and the streams.
+    """
     uplink, link = SimpleNamespace(alive=set()), SimpleNamespace(get=lambda: None)
-    queue, streams = ReattachQueue(link), [bare_stream(session=at) for at in range(len(names))]
+    queue, streams = ReattachQueue(link), [bare_stream(session=number) for number in range(len(names))]
     for stream, name in zip(streams, names, strict=True):
         queue.add(stream, name)
-    assert not any(one.ending for one in streams)
+    assert not any(stream.ending for stream in streams)
     link.get = lambda: uplink
     return queue, uplink.alive, streams
 
 
 @pytest.mark.usefixtures("one_slot")
-async def test_identities_take_turns() -> None:
+async def test_reattach_slots_rotate_among_identities() -> None:
     queue, alive, streams = queued("crowd", "crowd", "crowd", "single")
     queue.admit()
     queue.release(0)
-    assert {one.session for one in streams if one.ending} == alive == {0, 3}
+    assert {stream.session for stream in streams if stream.ending} == alive == {0, 3}
 
 
-async def test_mounts_that_never_attach_leave_slots_to_other_identities_and_none_to_idle_mounts() -> None:
+async def test_reserved_reattach_slots_go_to_other_identities_but_not_to_idle_mounts() -> None:
     queue, alive, _ = queued(*["hostile"] * 2 * SLOTS)
     queue.admit()
     assert len(alive) == SLOTS - RESERVE
@@ -127,9 +134,9 @@ async def test_mounts_that_never_attach_leave_slots_to_other_identities_and_none
     assert (bool(honest.ending), bool(idle.ending)) == (True, False)
 
 
-async def test_slots_that_nobody_releases_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreleased_reattach_slots_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reattach_queue, "SLOT_S", 0)
     queue, alive, _ = queued(*["a"] * SLOTS)
-    queue.admit_idle(bare_stream(session=-1 - at) for at in range(SLOTS))
+    queue.admit_idle(bare_stream(session=-1 - number) for number in range(SLOTS))
     assert len(alive) == IDLE_SLOTS
     await until(lambda: len(alive) == IDLE_SLOTS + SLOTS, "the last mount's turn")

@@ -1,4 +1,4 @@
-"""Standby connections: a mount leaves a dead node without a handshake, and an idle connection buys nothing else."""
+"""Standby connections let a mount leave a dead node without a new handshake, and give it no other privileges."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import PING, framed
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
-from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site
+from tests.unit.metaserver.proxy.proxied_client import client, patient, site, stat_root
 from tests.unit.metaserver.proxy_site import Site
 
 __all__ = ["patient", "site"]  # fixtures
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 def port_of(site: Site) -> Any:
-    """The client port of the node that stands by."""
+    """Return the client port of the standby node."""
     return site.followers[1].server.ports._clients
 
 
@@ -40,18 +40,18 @@ async def meta(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Met
     """A client in a crowd, at the first follower, with a standby connection to the second."""
     monkeypatch.setattr(placement, "CROWD", -1)
     serving, other = site.followers
-    async with client(site, serving, serving.listen, review_s=0.02) as made:
-        await until(lambda: str(made.dialer.standby.address) == other.listen, "a standby connection")
-        await look(made)
-        made.dialer.better_node = Mock(side_effect=asyncio.Event().wait)
-        await until(lambda: made.dialer.better_node.called, "the last review")
-        yield made
+    async with client(site, serving, serving.listen, review_s=0.02) as meta_client:
+        await until(lambda: str(meta_client.dialer.standby.address) == other.listen, "a standby connection")
+        await stat_root(meta_client)
+        meta_client.dialer.better_node = Mock(side_effect=asyncio.Event().wait)
+        await until(lambda: meta_client.dialer.better_node.called, "the last review")
+        yield meta_client
     await until(lambda: not port_of(site).standbys, "the end of the standby connection")
 
 
 @contextlib.asynccontextmanager
 async def connected(meta: MetaClient) -> AsyncIterator[ClientStream]:
-    """One more connection to the node that stands by."""
+    """Open another connection to the standby node."""
     address = meta.dialer.standby.address
     stream = await ClientStream.connect(address.host, address.port, meta.dialer.access.tls.current())
     try:
@@ -72,20 +72,20 @@ async def test_a_mount_leaves_a_dead_node_without_a_new_connection(site: Site, m
     session = meta.session_id
     monkeypatch.setattr(ClientStream, "connect", None)
     lose_node(meta)
-    await look(meta)
+    await stat_root(meta)
     assert (str(meta.dialer.current), meta.session_id, len(port_of(site).standbys)) == (site.followers[1].listen, session, 0)
 
 
-async def test_a_standby_connection_that_breaks_at_the_same_moment_costs_only_a_handshake(site: Site, meta: MetaClient) -> None:
+async def test_a_mount_reconnects_if_its_standby_connection_breaks_too(site: Site, meta: MetaClient) -> None:
     session = meta.session_id
     [(connection, _)] = port_of(site).standbys._by_session.values()
-    connection._hold = Mock(side_effect=connection.abort)
+    connection._handle_unattached = Mock(side_effect=connection.abort)
     lose_node(meta)
-    await look(meta)
-    assert (meta.session_id, connection._hold.called) == (session, True)
+    await stat_root(meta)
+    assert (meta.session_id, connection._handle_unattached.called) == (session, True)
 
 
-async def test_a_standby_that_is_replaced_gives_up_its_turn(site: Site, meta: MetaClient, monkeypatch) -> None:
+async def test_replacing_a_standby_cancels_its_queued_attach(site: Site, meta: MetaClient, monkeypatch) -> None:
     """Otherwise one session could queue any number of attaches."""
     never = asyncio.get_running_loop().create_future()
     monkeypatch.setattr(port_of(site), "attach_turn", turn := Mock(return_value=never))
@@ -96,7 +96,7 @@ async def test_a_standby_that_is_replaced_gives_up_its_turn(site: Site, meta: Me
         await until(never.cancelled, "the end of the wait")
 
 
-async def test_a_mount_does_not_show_its_old_certificate_after_a_renewal(meta: MetaClient) -> None:
+async def test_a_certificate_renewal_discards_the_standby_connection(meta: MetaClient) -> None:
     os.utime(meta.dialer.access.tls.files.cert, (1, 1))
     assert meta.dialer.standby.address is None
     await meta.dialer.stand_by()
@@ -132,7 +132,7 @@ async def test_a_standby_that_sends_other_frames_or_too_much_is_closed(
 
 
 @pytest.mark.full
-async def test_a_standby_gives_its_place_to_a_mount(site: Site, meta: MetaClient, monkeypatch) -> None:
+async def test_a_standby_is_evicted_for_a_mount_at_the_connection_limit(site: Site, meta: MetaClient, monkeypatch) -> None:
     monkeypatch.setattr(port_of(site), "limits", replace(port_of(site).limits, settled=1))
     async with connected(meta):
         await until(lambda: meta.dialer.standby.address is None, "the node to close the standby connection")
@@ -143,13 +143,13 @@ async def test_connections_of_ended_sessions_do_not_pile_up() -> None:
     table = standbys.Standbys(lambda session, secret: session < 10 or session == number)
     for number, connection in enumerate(connections):
         assert table.add(number, b"", connection)
-    assert sum(not one.abort.called for one in connections) == len(table) <= 21
-    assert not any(one.abort.called for one in connections[:10])
+    assert sum(not connection.abort.called for connection in connections) == len(table) <= 21
+    assert not any(connection.abort.called for connection in connections[:10])
 
 
 async def test_standbys_attach_in_batches() -> None:
     port = client_port.FramedListener(Mock(), Mock())
     turns = [asyncio.create_task(port.attach_turn()) for _ in range(2 * client_port.ATTACH_BATCH)]
     await asyncio.sleep(0)
-    assert sum(one.done() for one in turns) == client_port.ATTACH_BATCH
+    assert sum(turn.done() for turn in turns) == client_port.ATTACH_BATCH
     await asyncio.wait_for(asyncio.gather(*turns), DEADLINE_S)

@@ -1,4 +1,4 @@
-"""The checkpointer, with a clock that the test moves: when it writes, whom it tells, and how it lives through a full disk."""
+"""The checkpointer with a manual clock: when it writes, which callbacks it calls, and how it survives a full disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.waiting import until
 DEADLINE_S = 60.0
 
 
-class HandTimer:
+class ManualTimer:
     def __init__(self, call: Callable[[], None]) -> None:
         self.call = call
         self.cancelled = False
@@ -26,15 +26,15 @@ class HandTimer:
         self.cancelled = True
 
 
-class HandClock:
-    """Time passes when the test says so."""
+class ManualClock:
+    """A clock that advances only when the test calls `tick`."""
 
     def __init__(self) -> None:
-        self._timers: list[HandTimer] = []
+        self._timers: list[ManualTimer] = []
 
-    def call_later(self, delay_s: float, call: Callable[[], None]) -> HandTimer:
+    def call_later(self, delay_s: float, call: Callable[[], None]) -> ManualTimer:
         assert delay_s == 1.0
-        self._timers.append(HandTimer(call))
+        self._timers.append(ManualTimer(call))
         return self._timers[-1]
 
     @property
@@ -42,7 +42,7 @@ class HandClock:
         return sum(not timer.cancelled for timer in self._timers)
 
     async def tick(self) -> None:
-        """An interval passes, and what it starts has begun."""
+        """Wait until a timer is armed, then fire it."""
         await until(lambda: self.armed == 1)
         timers, self._timers = [timer for timer in self._timers if not timer.cancelled], []
         for timer in timers:
@@ -50,7 +50,7 @@ class HandClock:
 
 
 class Disk:
-    """Stands between the layered store and its disk: fails or holds on command."""
+    """Intercepts the layered store's disk writes, so that a test can fail or block them."""
 
     def __init__(self, store: LayeredStore, monkeypatch: pytest.MonkeyPatch) -> None:
         self.error: Exception | None = None
@@ -74,7 +74,7 @@ class Rig:
     def __init__(self, store: LayeredStore, disk: Disk) -> None:
         self.store = store
         self.disk = disk
-        self.clock = HandClock()
+        self.clock = ManualClock()
         self.durable: list[int] = []
         self.failures: list[StoreError] = []
         self.index = 0
@@ -102,7 +102,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     store.close()
 
 
-async def test_the_timer_makes_what_was_applied_durable_and_says_so(rig: Rig) -> None:
+async def test_the_timer_checkpoints_applied_entries_and_reports_them_durable(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     checkpointer.start()
     rig.apply()
@@ -126,7 +126,9 @@ async def test_nothing_is_written_when_nothing_changed(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize(("bounds", "keys", "size"), [({"soft_keys": 5}, 6, 10), ({"soft_bytes": 50_000}, 1, 50_001)])
-async def test_a_soft_bound_starts_one_without_the_timer(rig: Rig, bounds: dict[str, int], keys: int, size: int) -> None:
+async def test_a_soft_bound_starts_a_checkpoint_without_the_timer(
+    rig: Rig, bounds: dict[str, int], keys: int, size: int
+) -> None:
     checkpointer = rig.checkpointer(**bounds)
     checkpointer.start()
     await until(lambda: rig.clock.armed == 1)
@@ -156,7 +158,7 @@ async def test_entries_applied_during_a_checkpoint_wait_for_the_next(rig: Rig) -
     await checkpointer.close()
 
 
-async def test_checkpoint_now_waits_for_the_one_under_way_and_then_does_its_own(rig: Rig) -> None:
+async def test_checkpoint_now_waits_for_a_running_checkpoint_and_writes_another(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     checkpointer.start()
     rig.apply()
@@ -164,37 +166,37 @@ async def test_checkpoint_now_waits_for_the_one_under_way_and_then_does_its_own(
     await rig.clock.tick()
     await until(lambda: rig.disk.attempts == 1)
     rig.apply()
-    asked = asyncio.create_task(checkpointer.checkpoint_now())
+    caller = asyncio.create_task(checkpointer.checkpoint_now())
     await asyncio.sleep(0)
-    assert not asked.done()
+    assert not caller.done()
     rig.disk.open_gate.set()
-    assert await asked == 2
+    assert await caller == 2
     assert rig.durable == [1, 2]
     assert await checkpointer.checkpoint_now() == 2
     assert rig.disk.attempts == 2
     await checkpointer.close()
 
 
-async def test_a_cancelled_caller_leaves_the_checkpoint_alone(rig: Rig) -> None:
+async def test_cancelling_the_caller_does_not_cancel_the_checkpoint(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     rig.apply(keys=50)
     rig.disk.open_gate.clear()
-    asked = asyncio.create_task(checkpointer.checkpoint_now())
+    caller = asyncio.create_task(checkpointer.checkpoint_now())
     await until(lambda: rig.disk.attempts == 1)
-    asked.cancel()
+    caller.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await asked
+        await caller
     rig.apply()
-    again = asyncio.create_task(checkpointer.checkpoint_now())
+    second_caller = asyncio.create_task(checkpointer.checkpoint_now())
     await asyncio.sleep(0)
     assert rig.disk.attempts == 1
     rig.disk.open_gate.set()
-    assert await again == 2
+    assert await second_caller == 2
     assert rig.durable == [1, 2]
     await checkpointer.close()
 
 
-async def test_a_full_disk_is_a_state_that_ends_by_itself_and_loses_nothing(rig: Rig) -> None:
+async def test_checkpoints_resume_after_a_full_disk_and_lose_nothing(rig: Rig) -> None:
     checkpointer = rig.checkpointer(soft_keys=5)
     checkpointer.start()
     rig.disk.error = StoreFull("no space on the disk")
@@ -236,7 +238,7 @@ async def test_above_the_hard_bound_operations_wait_for_a_checkpoint(rig: Rig) -
     await checkpointer.close()
 
 
-async def test_above_the_hard_bound_on_a_full_disk_waiting_is_refused(rig: Rig) -> None:
+async def test_above_the_hard_bound_a_full_disk_raises_instead_of_blocking(rig: Rig) -> None:
     checkpointer = rig.checkpointer(hard_bytes=5000)
     checkpointer.start()
     rig.disk.error = StoreFull("no space")
@@ -249,7 +251,7 @@ async def test_above_the_hard_bound_on_a_full_disk_waiting_is_refused(rig: Rig) 
 
 
 @pytest.mark.parametrize("error", [StoreError("input/output error"), ZeroDivisionError("a bug")])
-async def test_any_other_failure_is_final_and_reported_once(rig: Rig, error: Exception) -> None:
+async def test_a_failure_other_than_a_full_disk_is_final_and_reported_once(rig: Rig, error: Exception) -> None:
     checkpointer = rig.checkpointer(hard_keys=1)
     checkpointer.start()
     rig.disk.error = error
@@ -267,8 +269,8 @@ async def test_any_other_failure_is_final_and_reported_once(rig: Rig, error: Exc
     assert checkpointer.failed is rig.failures[0]
 
 
-async def test_an_entry_that_broke_off_ends_the_checkpoints(rig: Rig) -> None:
-    """Also the last one of close: the server closes after a defect in `apply` too."""
+async def test_a_partly_applied_entry_prevents_all_further_checkpoints(rig: Rig) -> None:
+    """This includes the final checkpoint in `close`, which the server also calls after a bug in `apply`."""
     checkpointer = rig.checkpointer()
     checkpointer.start()
     rig.apply()
@@ -278,7 +280,7 @@ async def test_an_entry_that_broke_off_ends_the_checkpoints(rig: Rig) -> None:
     assert "applied in part" in str(checkpointer.failed)
 
 
-async def test_close_makes_the_rest_durable_and_ends_the_thread(rig: Rig) -> None:
+async def test_close_writes_a_final_checkpoint_and_stops_the_thread(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     checkpointer.start()
     rig.apply(keys=3000)
@@ -287,7 +289,7 @@ async def test_close_makes_the_rest_durable_and_ends_the_thread(rig: Rig) -> Non
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("checkpoint")]
 
 
-async def test_while_paused_nothing_is_written(rig: Rig) -> None:
+async def test_a_paused_checkpointer_writes_nothing(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     checkpointer.start()
     rig.apply()
@@ -320,7 +322,7 @@ async def test_while_paused_nothing_is_written(rig: Rig) -> None:
     await checkpointer.close()
 
 
-async def test_the_loops_own_clock_is_the_default(rig: Rig) -> None:
+async def test_the_checkpointer_uses_the_event_loops_clock_by_default(rig: Rig) -> None:
     checkpointer = Checkpointer(
         rig.store, on_durable=rig.durable.append, on_failed=rig.failures.append, bounds=CheckpointBounds(interval_s=0.001)
     )
@@ -330,7 +332,7 @@ async def test_the_loops_own_clock_is_the_default(rig: Rig) -> None:
     await checkpointer.close()
 
 
-async def test_background_work_leaves_slots_for_requests_with_waiting_callers(rig: Rig) -> None:
+async def test_background_work_is_throttled_before_the_hard_bound(rig: Rig) -> None:
     checkpointer = rig.checkpointer(hard_keys=40)
     checkpointer.start()
     await checkpointer.wait_for_capacity()

@@ -1,4 +1,4 @@
-"""Big checkpoints on disk: exactly the right pairs, pages that are full, and a page reader that agrees with LMDB."""
+"""Large checkpoints on disk: the contents are exact, the pages are full, and the page reader agrees with LMDB."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.full
 
 
 def file_keys(number: int, parent: int) -> list[tuple[bytes, bytes]]:
-    """About what one file costs: an inode, an entry by name, an entry by cookie."""
+    """Return roughly the keys and values of one file: an inode, an entry by name and an entry by cookie."""
     directory = parent.to_bytes(8, "big")
     return [
         (b"I" + (10**6 + number).to_bytes(8, "big"), bytes(100)),
@@ -36,7 +36,7 @@ ONE_FILE_BYTES = 119 + 10 + 46 + 37  # keys, values, and LMDB's 10 bytes for eac
     [lambda n: 7, lambda n: n // 1500, lambda n: n % 16],
     ids=["one directory", "one after the other", "16 at once"],
 )
-def test_files_made_in_sequence_leave_full_pages(
+def test_files_created_in_sequence_fill_their_lmdb_pages(
     tmp_path: Path, checkpoint_files: int, parent_of: Callable[[int], int]
 ) -> None:
     store = LmdbStore.open(tmp_path)
@@ -60,11 +60,11 @@ def check_random_writes(tmp_path: Path, seed: int) -> None:
         changes: dict[bytes, bytes | None] = {}
         for _ in range(rng.randrange(1, 12)):
             start, step = rng.randrange(20_000), rng.choice([1, 1, 1, 3, 50])
-            fate = rng.choice(["put", "put", "put", "delete", "mixed"])
+            action = rng.choice(["put", "put", "put", "delete", "mixed"])
             value = rng.randbytes(rng.choice([0, 10, 17, 100, 100, 1400, 1600, 5000]))
             for n in range(start, start + rng.randrange(1, 400) * step, step):
-                gone = fate == "delete" or (fate == "mixed" and rng.random() < 0.5)
-                changes[b"D%07d" % n + b"x" * rng.choice([0, 0, 0, 1, 200])] = None if gone else value
+                is_deleted = action == "delete" or (action == "mixed" and rng.random() < 0.5)
+                changes[b"D%07d" % n + b"x" * rng.choice([0, 0, 0, 1, 200])] = None if is_deleted else value
         store.write(changes, index, NO_DIGEST)
         store.renew()
         for key, new in changes.items():
@@ -96,9 +96,9 @@ def test_the_page_reader_finds_each_key_where_lmdb_put_it(tmp_path: Path) -> Non
     with PageFile(tmp_path / "data.mdb") as file:
         for key in rng.sample(keys, 500):
             leaf = file.leaf_around(key)
-            at = leaf.keys.index(key)
-            first = keys.index(key) - at
+            position = leaf.keys.index(key)
+            first = keys.index(key) - position
             assert [k for k in leaf.keys if k[0] != 0] == keys[max(first, 0) : first + len(leaf.keys)]
             assert sum(leaf.node_bytes) <= file.page_bytes - 16
-        assert leaf.node_bytes[at] - len(leaf.keys[at]) in (30, 31)
+        assert leaf.node_bytes[position] - len(leaf.keys[position]) in (30, 31)
     store.close()

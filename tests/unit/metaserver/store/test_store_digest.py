@@ -41,8 +41,8 @@ def digest_of(history: list[Entry]) -> bytes:
 BASE: list[Entry] = [(1, [(b"Ia", b"1"), (b"Ib", b"2")]), (2, []), (3, [(b"Ia", None), (b"Ic", b"")])]
 
 
-def test_the_digest_is_what_the_document_says() -> None:
-    """Changing it makes every running cluster stop: the value is part of the format."""
+def test_the_chain_digest_matches_its_documented_value() -> None:
+    """The digest is part of the format: changing it would stop every running cluster."""
     assert digest_of([]) == NO_DIGEST == bytes(16)
     assert digest_of(BASE).hex() == "b09317608dfb54dabcd8bb649ffef9db"
 
@@ -51,58 +51,58 @@ def test_the_digest_is_what_the_document_says() -> None:
     "other",
     [
         [(1, [(b"Ib", b"2"), (b"Ia", b"1")]), *BASE[1:]],  # order
-        [(1, [(b"Ia", b"1")]), *BASE[1:]],  # one write less
-        [(1, [(b"Ia", b"1"), (b"Ib", b"2"), (b"Ib", b"2")]), *BASE[1:]],  # one that changes nothing
+        [(1, [(b"Ia", b"1")]), *BASE[1:]],  # a missing write
+        [(1, [(b"Ia", b"1"), (b"Ib", b"2"), (b"Ib", b"2")]), *BASE[1:]],  # an extra write that changes nothing
         [(1, [(b"Ia", b"1"), (b"Ib", b"3")]), *BASE[1:]],  # another value
         [(1, [(b"Ia", b"1"), (b"Id", b"2")]), *BASE[1:]],  # another key
-        [(1, [(b"Ia1", b""), (b"Ib", b"2")]), *BASE[1:]],  # the same bytes, cut elsewhere
+        [(1, [(b"Ia1", b""), (b"Ib", b"2")]), *BASE[1:]],  # the same bytes, split differently between key and value
         [(1, [(b"Ia", b"1Ib2")]), *BASE[1:]],
         [(1, [(b"Ia", b"1")]), (2, [(b"Ib", b"2")]), BASE[2]],  # the same writes in another entry
         [*BASE[:2], (4, BASE[2][1])],  # another index
-        [BASE[0], BASE[2]],  # an empty entry less
+        [BASE[0], BASE[2]],  # a missing empty entry
         [*BASE[:2], (3, [(b"Ia", b""), (b"Ic", b"")])],  # an empty value instead of none
         [*BASE[:2], (3, [(b"Ia", None), (b"Ic", None)])],
         [*BASE, (4, [])],
     ],
 )
-def test_any_other_history_has_another_digest_and_keeps_it(other: list[Entry]) -> None:
+def test_digests_of_different_histories_differ_and_never_converge(other: list[Entry]) -> None:
     assert digest_of(other) != digest_of(BASE)
     more: list[Entry] = [(9, [(b"Ia", b"equal from here on")])]
     assert digest_of(other + more) != digest_of(BASE + more)
 
 
-def test_no_list_of_writes_looks_like_another() -> None:
-    for one, other in (
+def test_the_digest_encodes_lists_of_writes_unambiguously() -> None:
+    for writes, other_writes in (
         ([DELETED, b"Ia"], [DELETED + b"Ia"]),
         ([b"Ia", DELETED], [DELETED, b"Ia"]),
         ([], [b""]),
         ([b"", b""], [b""]),
         ([b"ab", b"c"], [b"a", b"bc"]),
     ):
-        assert fold(NO_DIGEST, 1, one) != fold(NO_DIGEST, 1, other)
+        assert fold(NO_DIGEST, 1, writes) != fold(NO_DIGEST, 1, other_writes)
 
 
 @pytest.mark.full
-@given(one=HISTORIES, other=HISTORIES)
-def test_digests_are_equal_when_histories_are(one: list[Entry], other: list[Entry]) -> None:
-    assert (digest_of(one) == digest_of(other)) == (one == other)
+@given(first=HISTORIES, second=HISTORIES)
+def test_digests_are_equal_exactly_when_histories_are(first: list[Entry], second: list[Entry]) -> None:
+    assert (digest_of(first) == digest_of(second)) == (first == second)
 
 
 @pytest.mark.full
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(history=HISTORIES, moves=st.lists(st.sampled_from(["freeze", "refreeze", "checkpoint", "reopen"]), max_size=5))
-def test_every_store_has_the_same_digest_wherever_its_layers_are(
+def test_the_digest_is_independent_of_freezes_checkpoints_and_restarts(
     tmp_path_factory: pytest.TempPathFactory, history: list[Entry], moves: list[str]
 ) -> None:
     path = tmp_path_factory.mktemp("store")
     store, twin = LayeredStore.open(path), MemoryStore()
     after: dict[int, tuple[bytes, int]] = {0: (NO_DIGEST, 0)}  # index -> digest, entries
-    done = 0
+    applied_count = 0
     for move in [*moves, "reopen"]:
         if move == "reopen":
             store.close()
             store = LayeredStore.open(path)
-            digest, done = after[store.index_applied]
+            digest, applied_count = after[store.index_applied]
             assert store.digest == digest
         elif move == "freeze" and not store.is_frozen:
             store.freeze()
@@ -113,18 +113,18 @@ def test_every_store_has_the_same_digest_wherever_its_layers_are(
                 store.freeze()
             store.write_frozen()
             store.checkpointed()
-        for entry in history[done : done + 2]:
+        for entry in history[applied_count : applied_count + 2]:
             play(store, [entry])
             if twin.index_applied < entry[0]:
                 play(twin, [entry])
-                after[entry[0]] = (twin.digest, done + 1)
+                after[entry[0]] = (twin.digest, applied_count + 1)
             assert store.digest == after[entry[0]][0]
-            done += 1
+            applied_count += 1
     store.close()
 
 
 @pytest.mark.parametrize("kind", ["memory", "layered"])
-def test_a_skipped_index_moves_the_index_alone(tmp_path: Path, kind: str) -> None:
+def test_skip_advances_the_index_without_changing_the_digest(tmp_path: Path, kind: str) -> None:
     store = MemoryStore() if kind == "memory" else LayeredStore.open(tmp_path)
     before = play(store, BASE)
     store.skip(5)
@@ -165,7 +165,7 @@ def rewrite_record(directory: Path, value: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 15])
-def test_a_record_that_ends_within_the_digest_is_damage(tmp_path: Path, size: int) -> None:
+def test_a_record_truncated_within_the_digest_is_corruption(tmp_path: Path, size: int) -> None:
     LayeredStore.open(tmp_path).close()
     rewrite_record(tmp_path, struct.pack(">4sIQ", b"KEEL", 1, 7) + bytes(size))
     with pytest.raises(StoreCorrupt, match="within the digest"):

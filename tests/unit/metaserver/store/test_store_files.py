@@ -1,4 +1,4 @@
-"""The store's files when they are not as they should be: each case gets one clear error, and a full disk loses nothing."""
+"""Missing, damaged and foreign store files each raise one clear error, and a full disk loses nothing."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_new_store_is_empty_and_survives_reopening(tmp_path: Path) -> None:
     assert (tmp_path / "meta" / "data.mdb").stat().st_blocks * 512 < 1 << 20
 
 
-def test_written_keys_are_there_after_reopening(filled: Path) -> None:
+def test_written_keys_survive_reopening(filled: Path) -> None:
     store = LmdbStore.open(filled, create=False, verify=True)
     assert (store.index, store.stat().entries) == (7, 5001)
     assert store.get(b"I004999") == b"x" * 200
@@ -55,7 +55,7 @@ def test_written_keys_are_there_after_reopening(filled: Path) -> None:
     store.close()
 
 
-def test_no_directory_and_no_store_are_told_apart_from_an_empty_one(tmp_path: Path) -> None:
+def test_a_missing_directory_or_data_file_raises_store_missing(tmp_path: Path) -> None:
     with pytest.raises(StoreMissing, match="no metadata directory"):
         LmdbStore.open(tmp_path / "meta", create=False)
     with pytest.raises(StoreMissing, match="meta"):
@@ -64,14 +64,14 @@ def test_no_directory_and_no_store_are_told_apart_from_an_empty_one(tmp_path: Pa
         LmdbStore.open(tmp_path, create=False)
 
 
-def test_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_store_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "meta").write_text("")
     with pytest.raises(StoreError, match="meta"):
         LmdbStore.open(tmp_path / "meta")
 
 
 @pytest.mark.parametrize("content", [b"hello", b"#!/bin/sh\n" * 1000, bytes(8192), os.urandom(1) * 70_000])
-def test_a_file_that_is_not_lmdb(tmp_path: Path, content: bytes) -> None:
+def test_a_data_file_that_is_not_lmdb_is_refused_and_left_intact(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "data.mdb").write_bytes(content)
     with pytest.raises(StoreCorrupt, match=r"data\.mdb"):
         LmdbStore.open(tmp_path)
@@ -84,14 +84,14 @@ def test_an_empty_file_is_not_a_new_store(filled: Path) -> None:
         LmdbStore.open(filled)
 
 
-def test_an_lmdb_file_of_another_program(tmp_path: Path) -> None:
+def test_an_lmdb_file_of_another_program_is_refused(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path), lib_version=0) as env, env.begin(write=True) as txn:
         txn.put(b"a", b"b")
     with pytest.raises(StoreCorrupt, match="not a KeelFS metadata store"):
         LmdbStore.open(tmp_path)
 
 
-def test_a_format_of_the_future(filled: Path) -> None:
+def test_a_newer_store_format_is_refused(filled: Path) -> None:
     with lmdb.open(str(filled), lib_version=0, map_size=1 << 30) as env, env.begin(write=True) as txn:
         txn.put(b"\0keelfs", struct.pack(">4sIQ", b"KEEL", 2, 7))
     with pytest.raises(StoreVersion, match="format 2"):
@@ -108,14 +108,14 @@ def test_a_truncated_file_is_refused_and_does_not_kill_the_process(filled: Path,
             LmdbStore.open(filled, verify=verify)
 
 
-def test_only_a_checkpoint_that_was_lost_as_a_whole_is_undone_and_only_with_a_log(filled: Path) -> None:
+def test_a_checkpoint_is_rolled_back_only_if_entirely_lost_and_a_log_exists(filled: Path) -> None:
     size = (filled / "data.mdb").stat().st_size
     for index in (8, 9):  # with either of LMDB's two headers
         store = LmdbStore.open(filled)
         store.write({b"Ilost": bytes(100_000), b"I000001": None}, 10, NO_DIGEST)
         store.close()
-        for left, has_log in ((size + 4096, True), (size, False)):
-            os.truncate(filled / "data.mdb", left)
+        for length, has_log in ((size + 4096, True), (size, False)):
+            os.truncate(filled / "data.mdb", length)
             with pytest.raises(StoreCorrupt, match="is truncated"):
                 LmdbStore.open(filled, has_log=has_log)
         store = LmdbStore.open(filled, has_log=True, verify=True)
@@ -126,7 +126,7 @@ def test_only_a_checkpoint_that_was_lost_as_a_whole_is_undone_and_only_with_a_lo
         size = (filled / "data.mdb").stat().st_size
 
 
-def test_whatever_is_cut_off_the_store_is_whole_or_refused(filled: Path) -> None:
+def test_a_store_truncated_at_any_length_is_either_complete_or_refused(filled: Path) -> None:
     size = (filled / "data.mdb").stat().st_size
     refused = 0
     for cut in range(1, 40):
@@ -169,7 +169,7 @@ def test_a_file_that_only_lacks_pages_without_data_is_opened(filled: Path) -> No
     store.close()
 
 
-def test_a_crash_while_making_the_store_leaves_none(tmp_path: Path) -> None:
+def test_a_half_created_store_is_discarded_at_the_next_open(tmp_path: Path) -> None:
     (tmp_path / "data.mdb.new").write_bytes(b"half")
     store = LmdbStore.open(tmp_path)
     assert store.index == 0
@@ -178,7 +178,7 @@ def test_a_crash_while_making_the_store_leaves_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
+def test_a_second_open_is_refused_and_names_the_owning_process(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path)
     with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
         LmdbStore.open(tmp_path)
@@ -194,8 +194,8 @@ def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.needs("other-users")
-def test_no_permission(filled: Path) -> None:
-    """As another user, in another process: root may read everything."""
+def test_an_unreadable_store_raises_store_denied(filled: Path) -> None:
+    """The store is opened in a child process as another user, because root may read everything."""
     (filled / "data.mdb").chmod(0o600)
     filled.chmod(0o700)
     script = (
@@ -209,7 +209,7 @@ def test_no_permission(filled: Path) -> None:
     assert other.stderr.strip().rpartition("\n")[2].startswith("keelfs.metaserver.store.errors.StoreDenied:"), other.stderr
 
 
-def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:
+def test_a_full_map_loses_nothing_and_checkpoints_resume_after_it_grows(tmp_path: Path) -> None:
     store = LayeredStore(disk := LmdbStore.open(tmp_path, map_bytes=1 << 20))
     model: dict[bytes, bytes] = {}
     for index in range(1, 100):

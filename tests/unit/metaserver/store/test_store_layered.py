@@ -22,7 +22,8 @@ from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
 from tests.kit.budget import Budget
 from tests.kit.state_in_memory import MemoryStore
 
-#: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
+#: So few keys that layers often hold different values for the same one. They include short keys, and keys in the same group and
+#: in different groups.
 KEY_LIST = [
     *(prefix + bytes(7) + bytes([n]) for prefix in (b"D", b"I") for n in range(4)),
     *(b"D" + bytes(7) + bytes([n]) + name for n in (1, 2) for name in (b"", b"a", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")),
@@ -38,26 +39,26 @@ PREFIXES = st.sampled_from(PREFIX_LIST)
 
 
 class LayeredMachine(RuleBasedStateMachine):
-    """Every answer equals that of a dict, wherever the layers are; a reopened store equals the dict of its index."""
+    """Compares the store with a dict, whichever layers hold the data. A reopened store must equal the dict as of its index."""
 
     def __init__(self) -> None:
         super().__init__()
         self._directory = tempfile.TemporaryDirectory()
-        self._store = self._opened()
+        self._store = self._open_store()
         self._model: dict[bytes, bytes] = {}
         self._history: dict[int, dict[bytes, bytes]] = {0: {}}
         self._index = 0
 
-    def _opened(self) -> LayeredStore | MemoryStore:
+    def _open_store(self) -> LayeredStore | MemoryStore:
         return LayeredStore.open(Path(self._directory.name))
 
     @property
     def _frozen(self) -> bool | None:
-        """None in memory, where there are no layers."""
+        """Whether the store has a frozen layer, or None for a `MemoryStore`, which has no layers."""
         return self._store.is_frozen if isinstance(self._store, LayeredStore) else None
 
     @initialize()
-    def nothing_yet(self) -> None:
+    def starts_empty(self) -> None:
         assert list(self._store.full_scan()) == []
 
     @rule(
@@ -77,7 +78,7 @@ class LayeredMachine(RuleBasedStateMachine):
 
     @rule(writes=st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=12)), max_size=8))
     def fail(self, writes: list[tuple[bytes, bytes | None]]) -> None:
-        """An entry that is taken back: the state and its digest are what they were."""
+        """Roll back an entry. The state and its digest must be unchanged."""
         digest, size = self._store.digest, getattr(self._store, "hot_bytes", 0)
         for key, value in writes:
             if value is None:
@@ -111,15 +112,15 @@ class LayeredMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self._frozen)
     @rule()
-    def write_without_noticing(self) -> None:
-        """A crash between the commit and `checkpointed`, or a second attempt."""
+    def write_without_finishing(self) -> None:
+        """Simulate a crash between the commit and `checkpointed`, or a retry."""
         self._store.write_frozen()
 
     @precondition(lambda self: self._frozen is not None)
     @rule()
     def reopen(self) -> None:
         self._store.close()
-        self._store = self._opened()
+        self._store = self._open_store()
         self._index = self._store.index_applied
         assert self._store.index_durable == self._index
         self._model = dict(self._history[self._index])
@@ -134,7 +135,7 @@ class LayeredMachine(RuleBasedStateMachine):
         assert list(self._store.scan(prefix, after)) == expected
 
     @rule(prefix=PREFIXES, after=KEYS | st.just(b""), key=KEYS)
-    def ask_a_view(self, prefix: bytes, after: bytes, key: bytes) -> None:
+    def read_a_view(self, prefix: bytes, after: bytes, key: bytes) -> None:
         expected = [(k, v) for k, v in sorted(self._model.items()) if k.startswith(prefix) and k > after]
         view = self._store.view()
         self._store.put(key, b"later")
@@ -146,12 +147,12 @@ class LayeredMachine(RuleBasedStateMachine):
             view.close()
 
     @invariant()
-    def the_whole_is_the_model(self) -> None:
+    def full_scan_matches_the_model(self) -> None:
         assert list(self._store.full_scan()) == sorted(self._model.items())
         assert self._store.index_durable <= self._store.index_applied == self._index
 
     def teardown(self) -> None:
-        """At the end every scan there is."""
+        """Check every combination of prefix and start key, then clean up."""
         pairs = sorted(self._model.items())
         for prefix in PREFIX_LIST:
             for after in (b"", b"A", b"Z", *KEY_LIST):
@@ -162,7 +163,7 @@ class LayeredMachine(RuleBasedStateMachine):
 
 
 class MemoryMachine(LayeredMachine):
-    def _opened(self) -> MemoryStore:
+    def _open_store(self) -> MemoryStore:
         return MemoryStore()
 
 
@@ -193,9 +194,9 @@ def test_writes_during_a_checkpoint_are_seen_and_kept_for_the_next(tmp_path: Pat
     store.checkpointed()
     assert (store.get(b"Ia"), store.index_durable, store.index_applied) == (b"new", 1, 2)
     store.close()
-    with_first = LayeredStore.open(tmp_path)
-    assert (with_first.get(b"Ia"), with_first.index_applied) == (b"old", 1)
-    with_first.close()
+    reopened = LayeredStore.open(tmp_path)
+    assert (reopened.get(b"Ia"), reopened.index_applied) == (b"old", 1)
+    reopened.close()
 
 
 def test_a_bound_put_stays_valid_across_a_freeze(tmp_path: Path) -> None:
@@ -209,11 +210,11 @@ def test_a_bound_put_stays_valid_across_a_freeze(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_order_of_moves_is_enforced(tmp_path: Path) -> None:
+def test_checkpoint_steps_out_of_order_are_refused(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
-    for move in (store.refreeze, store.write_frozen, store.checkpointed):
+    for step in (store.refreeze, store.write_frozen, store.checkpointed):
         with pytest.raises(RuntimeError, match="no frozen layer"):
-            move()
+            step()
     store.freeze()
     with pytest.raises(RuntimeError, match="frozen layer already"):
         store.freeze()
@@ -221,8 +222,8 @@ def test_the_order_of_moves_is_enforced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("frozen_first", [False, True])
-def test_an_entry_that_broke_off_never_reaches_the_disk(tmp_path: Path, frozen_first: bool) -> None:
-    """An overwrite of the same size, which changes neither the number of keys nor their bytes."""
+def test_a_partly_applied_entry_never_reaches_the_disk(tmp_path: Path, frozen_first: bool) -> None:
+    """The entry overwrites a value with one of the same size, so neither the key count nor the byte count reveals it."""
     store = LayeredStore.open(tmp_path)
     store.put(b"Ia", b"1")
     store.mark_applied(1)
@@ -238,7 +239,7 @@ def test_an_entry_that_broke_off_never_reaches_the_disk(tmp_path: Path, frozen_f
     store.close()
 
 
-def test_dirty_bytes_follow_what_is_held(tmp_path: Path) -> None:
+def test_dirty_bytes_track_the_data_in_the_memory_layers(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     assert (store.dirty_keys, store.dirty_bytes, store.is_clean) == (0, 0, True)
     store.put(b"Ia", bytes(100_000))
@@ -261,7 +262,7 @@ def test_dirty_bytes_follow_what_is_held(tmp_path: Path) -> None:
     store.close()
 
 
-def test_only_an_index_that_moved_is_worth_a_checkpoint(tmp_path: Path) -> None:
+def test_an_advanced_index_alone_makes_the_store_dirty(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     store.mark_applied(9)
     assert not store.is_clean
@@ -285,7 +286,7 @@ def test_a_layer_scan_does_not_depend_on_when_it_was_sorted() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [0, 1, RUN_KEYS, RUN_KEYS + 1, 5000, 70_000])
-def test_runs_are_the_sorted_keys_in_small_pieces(count: int) -> None:
+def test_sorted_runs_yields_all_keys_in_order_in_bounded_runs(count: int) -> None:
     rng = random.Random(count)
     keys = {rng.randbytes(rng.choice([3, 4, 20])) for _ in range(count)}
     runs = list(sorted_runs(keys))
@@ -293,7 +294,7 @@ def test_runs_are_the_sorted_keys_in_small_pieces(count: int) -> None:
     assert all(0 < len(run) <= max(RUN_KEYS, len(keys) // 1024) for run in runs)
 
 
-def test_a_reader_beside_the_writer_sees_checkpoints(tmp_path: Path) -> None:
+def test_a_read_only_open_sees_the_last_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(StoreMissing):
         LmdbStore.open(tmp_path, readonly=True)
     store = LayeredStore.open(tmp_path)
@@ -327,7 +328,7 @@ while True:
 
 
 class Expected:
-    """What CRASHER's state is at an index: the same rule, applied to a dict, forwards only."""
+    """Computes CRASHER's state at an index by applying the same writes to a dict. The index may only increase."""
 
     def __init__(self) -> None:
         self.index = 0
@@ -355,10 +356,10 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             assert process.stdout.readline()
-            alive_for = threading.Timer(rng.uniform(0.005, 0.2), process.send_signal, (signal.SIGKILL,))
-            alive_for.start()
+            kill_timer = threading.Timer(rng.uniform(0.005, 0.2), process.send_signal, (signal.SIGKILL,))
+            kill_timer.start()
             reported = [int(line) for line in process.stdout if line.endswith("\n")]
-            alive_for.join()
+            kill_timer.join()
         store = LayeredStore.open(tmp_path, create=False)
         index = store.index_applied
         assert index >= max(reported, default=0), f"round {round_}: a finished checkpoint is missing"
@@ -366,7 +367,7 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         store.close()
 
 
-def test_written_anew_it_is_the_same_and_takes_no_more_than_it_needs(tmp_path: Path) -> None:
+def test_rewriting_the_store_keeps_its_contents_and_shrinks_the_file(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     for number in range(20_000):
         store.put(b"I%05d" % number, bytes(100))
@@ -386,6 +387,6 @@ def test_written_anew_it_is_the_same_and_takes_no_more_than_it_needs(tmp_path: P
     store.mark_applied(4)
     checkpoint(store)
     store.close()
-    again = LayeredStore.open(tmp_path, create=False)
-    assert dict(again.full_scan()) == before | {b"I": b"later"}
-    again.close()
+    reopened = LayeredStore.open(tmp_path, create=False)
+    assert dict(reopened.full_scan()) == before | {b"I": b"later"}
+    reopened.close()

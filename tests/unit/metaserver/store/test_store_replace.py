@@ -1,4 +1,4 @@
-"""Putting another state in a store's place: killed at every step, on a full disk, beside a second server; and its views."""
+"""Replacing a store's state despite crashes, a full disk or a second server. Also covers views and state streams."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def fill(store: LayeredStore, pairs: dict[bytes, bytes], index: int) -> None:
     store.mark_applied(index)
 
 
-def bring(store: LayeredStore | MemoryStore, pairs: dict[bytes, bytes], index: int = NEW_INDEX) -> None:
+def replace_state(store: LayeredStore | MemoryStore, pairs: dict[bytes, bytes], index: int = NEW_INDEX) -> None:
     incoming = store.receive(index, NEW_DIGEST)
     try:
         for run in state_stream.decode(state_stream.encode(sorted(pairs.items()))):
@@ -67,14 +67,14 @@ def old(tmp_path: Path) -> Iterator[LayeredStore]:
     store.close()
 
 
-def test_everything_of_the_old_state_is_gone_in_every_layer(old: LayeredStore) -> None:
+def test_replacing_the_state_clears_every_layer(old: LayeredStore) -> None:
     old.put(b"Ifrozen", b"1")
     old.mark_applied(6)
     old.freeze()
     put, delete = old.put, old.delete
     put(b"Ihot", b"1")
     old.mark_applied(7)
-    bring(old, NEW)
+    replace_state(old, NEW)
     assert dict(old.full_scan()) == NEW
     assert (old.index_applied, old.index_durable, old.digest) == (NEW_INDEX, NEW_INDEX, NEW_DIGEST)
     assert (old.is_clean, old.is_frozen, old.dirty_keys, old.stat().entries) == (True, False, 0, len(NEW))
@@ -86,9 +86,9 @@ def test_everything_of_the_old_state_is_gone_in_every_layer(old: LayeredStore) -
     assert old.get(min(NEW)) is None
 
 
-def test_a_state_can_be_replaced_again_and_again(old: LayeredStore) -> None:
+def test_the_state_can_be_replaced_repeatedly(old: LayeredStore) -> None:
     for seed in range(4):
-        bring(old, state(seed, 500), NEW_INDEX + seed)
+        replace_state(old, state(seed, 500), NEW_INDEX + seed)
         old.put(b"Ix", b"%d" % seed)
         old.mark_applied(NEW_INDEX + seed)
         old.checkpoint()
@@ -96,29 +96,29 @@ def test_a_state_can_be_replaced_again_and_again(old: LayeredStore) -> None:
 
 
 @pytest.mark.full
-def test_large_values_and_many_pages(old: LayeredStore, tmp_path: Path) -> None:
+def test_an_incoming_state_with_large_values_survives_reopening(old: LayeredStore, tmp_path: Path) -> None:
     big = {b"I%03d" % n: os.urandom(1 << 20) for n in range(12)} | {b"Imax": bytes(state_stream.VALUE_MAX)}
-    bring(old, big)
+    replace_state(old, big)
     old.close()
-    again = LmdbStore.open(tmp_path / "state", verify=True)
-    assert dict(again.full_scan()) == big
-    again.close()
+    reopened = LmdbStore.open(tmp_path / "state", verify=True)
+    assert dict(reopened.full_scan()) == big
+    reopened.close()
 
 
-def test_an_incoming_file_is_full_pages(old: LayeredStore) -> None:
+def test_an_incoming_state_is_written_with_full_pages(old: LayeredStore) -> None:
     pairs = {b"E" + n.to_bytes(8, "big"): bytes(60) for n in range(30_000)}
-    bring(old, pairs)
+    replace_state(old, pairs)
     assert old.stat().used_bytes < 1.25 * sum(len(k) + len(v) + 10 for k, v in pairs.items())
 
 
-def test_the_order_of_moves_is_enforced(old: LayeredStore) -> None:
+def test_replacement_steps_out_of_order_are_refused(old: LayeredStore) -> None:
     incoming = old.receive(NEW_INDEX, NEW_DIGEST)
     with pytest.raises(RuntimeError, match="not finished"):
         old.adopt(incoming)
     incoming.finish()
-    for move in (incoming.finish, lambda: incoming.add([(b"Ia", b"")])):
+    for step in (incoming.finish, lambda: incoming.add([(b"Ia", b"")])):
         with pytest.raises(RuntimeError, match="finished or discarded"):
-            move()
+            step()
     old.mark_applied(NEW_INDEX + 1)
     with pytest.raises(ValueError, match="goes back"):
         old.adopt(incoming)
@@ -127,24 +127,24 @@ def test_the_order_of_moves_is_enforced(old: LayeredStore) -> None:
     assert dict(old.full_scan()) == OLD
 
 
-def test_a_second_server_is_refused_before_during_and_after(old: LayeredStore, tmp_path: Path) -> None:
-    def refused() -> None:
+def test_the_store_stays_locked_throughout_a_replacement(old: LayeredStore, tmp_path: Path) -> None:
+    def assert_locked() -> None:
         with pytest.raises(StoreBusy):
             LmdbStore.open(tmp_path / "state")
 
     incoming = old.receive(NEW_INDEX, NEW_DIGEST)
-    refused()
+    assert_locked()
     assert incoming.path.exists(), "an opening that is refused touches nothing"
     incoming.finish()
     old.adopt(incoming)
-    refused()
+    assert_locked()
     old.close()
     LmdbStore.open(tmp_path / "state").close()
 
 
 @pytest.mark.full
-def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(old: LayeredStore, tmp_path: Path) -> None:
-    """LMDB's table of readers belongs to the old file; a new one must not inherit its transaction numbers."""
+def test_an_external_reader_keeps_its_view_and_does_not_disturb_a_replacement(old: LayeredStore, tmp_path: Path) -> None:
+    """LMDB's reader table belongs to the old file. The new file must not inherit its transaction numbers."""
     script = (
         "import sys; from pathlib import Path; from keelfs.metaserver.store.lmdb_store import LmdbStore\n"
         "store = LmdbStore.open(Path(sys.argv[1]), readonly=True); print(store.index, flush=True); sys.stdin.readline()\n"
@@ -158,7 +158,7 @@ def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(o
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
         assert reader.stdout is not None
         assert reader.stdout.readline() == "9\n"
-        bring(old, NEW)
+        replace_state(old, NEW)
         for index in range(NEW_INDEX + 1, NEW_INDEX + 6):
             old.put(b"I%06d" % index, b"x")
             old.mark_applied(index)
@@ -168,78 +168,84 @@ def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(o
     expected = NEW | {b"I%06d" % index: b"x" for index in range(NEW_INDEX + 1, NEW_INDEX + 6)}
     assert dict(old.full_scan()) == expected
     old.close()
-    again = LmdbStore.open(tmp_path / "state", verify=True)
-    assert (dict(again.full_scan()), again.index) == (expected, NEW_INDEX + 5)
-    again.close()
+    reopened = LmdbStore.open(tmp_path / "state", verify=True)
+    assert (dict(reopened.full_scan()), reopened.index) == (expected, NEW_INDEX + 5)
+    reopened.close()
 
 
 # -- crashes -----------------------------------------------------------------------------------------------------------------
 
 
-def stepped(name: str, real: Callable[..., Any], count: list[str], kill_at: int, when: str) -> Callable[..., Any]:
+def with_kill_point(name: str, real: Callable[..., Any], steps: list[str], kill_at: int, when: str) -> Callable[..., Any]:
     def step(*args: Any, **kwargs: Any) -> Any:
-        count.append(name)
-        mine = len(count) == kill_at
-        if mine and when == "before":
+        steps.append(name)
+        is_kill_step = len(steps) == kill_at
+        if is_kill_step and when == "before":
             os.kill(os.getpid(), signal.SIGKILL)
         try:
             return real(*args, **kwargs)
         finally:
-            if mine:
+            if is_kill_step:
                 os.kill(os.getpid(), signal.SIGKILL)
 
     return step
 
 
-def bring_stepwise(directory: Path, kill_at: int, when: str) -> list[str]:
-    """Replace the state, and kill this process before or after the step `kill_at` (from 1); the names of the steps."""
+def replace_stepwise(directory: Path, kill_at: int, when: str) -> list[str]:
+    """Replace the state, and kill this process before or after step `kill_at` (counted from 1).
+
+    Returns the names of the steps if the process survives.
+    """
     store = LayeredStore.open(directory)
-    count: list[str] = []
+    steps: list[str] = []
     for name in ("unlink", "rename", "fsync", "truncate", "open"):
-        setattr(os, name, stepped(name, getattr(os, name), count, kill_at, when))
+        setattr(os, name, with_kill_point(name, getattr(os, name), steps, kill_at, when))
     for name in ("add", "finish"):
-        setattr(IncomingFile, name, stepped(name, getattr(IncomingFile, name), count, kill_at, when))
-    bring(store, NEW)
-    return count
+        setattr(IncomingFile, name, with_kill_point(name, getattr(IncomingFile, name), steps, kill_at, when))
+    replace_state(store, NEW)
+    return steps
 
 
 def in_child(body: Callable[[], list[str]]) -> list[str] | None:
-    """What `body` returns in a process of its own; None when that was killed. A fork: no store is open here, no thread runs."""
+    """Run `body` in a forked process, and return its result, or None if the process was killed.
+
+    Forking is safe because no store is open and no thread is running.
+    """
     code, steps = Fork(body).wait()
     assert code in (0, -signal.SIGKILL)
     return steps
 
 
 @pytest.mark.full
-def test_killed_at_any_step_the_old_state_is_there_or_the_new(old: LayeredStore, tmp_path: Path) -> None:
+def test_a_kill_at_any_replacement_step_leaves_the_old_or_the_new_state(old: LayeredStore, tmp_path: Path) -> None:
     old.close()
     template = tmp_path / "template"
     shutil.copytree(tmp_path / "state", template)
-    steps = in_child(lambda: bring_stepwise(tmp_path / "state", 0, "never"))
+    steps = in_child(lambda: replace_stepwise(tmp_path / "state", 0, "never"))
     assert steps is not None
     renamed = steps.index("rename")
     assert steps[renamed + 1 :] == ["unlink", "open", "fsync"], "the directory is synced before the old state is let go"
     assert "fsync" in steps[steps.index("finish") : renamed], "the new state is on the disk before it gets the name"
-    seen = {"old": 0, "new": 0}
+    outcomes = {"old": 0, "new": 0}
     interesting = [1, 2, steps.index("finish") - 1, *range(steps.index("finish"), len(steps) + 1)]
     for kill_at in interesting:
         for when in ("before", "after"):
             directory = tmp_path / f"killed-{kill_at}-{when}"
             shutil.copytree(template, directory)
-            assert in_child(partial(bring_stepwise, directory, kill_at, when)) is None
+            assert in_child(partial(replace_stepwise, directory, kill_at, when)) is None
             store = LayeredStore.open(directory, create=False)
             is_new = store.index_applied == NEW_INDEX
             expected = (NEW, NEW_INDEX, NEW_DIGEST) if is_new else (OLD, 5, store.digest)
             assert (dict(store.full_scan()), store.index_applied, store.digest) == expected, (steps[kill_at - 1], when)
             assert is_new == (kill_at > renamed + 1 or (kill_at == renamed + 1 and when == "after"))
             assert not (directory / "data.mdb.incoming").exists()
-            seen["new" if is_new else "old"] += 1
+            outcomes["new" if is_new else "old"] += 1
             store.put(b"Igoes on", b"1")
             store.mark_applied(NEW_INDEX + 1)
             store.checkpoint()
             store.close()
             shutil.rmtree(directory)
-    assert min(seen.values()) >= 4
+    assert min(outcomes.values()) >= 4
 
 
 # -- a disk that is full or broken -------------------------------------------------------------------------------------------
@@ -247,11 +253,11 @@ def test_killed_at_any_step_the_old_state_is_there_or_the_new(old: LayeredStore,
 
 def failing(name: str, error: OSError, times: int = 1) -> Callable[..., object]:
     real = getattr(os, name)
-    left = [times]
+    failures_left = [times]
 
     def call(*args: object, **kwargs: object) -> object:
-        if "state" in str(args[0]) and left[0] > 0:
-            left[0] -= 1
+        if "state" in str(args[0]) and failures_left[0] > 0:
+            failures_left[0] -= 1
             raise error
         return real(*args, **kwargs)
 
@@ -261,7 +267,7 @@ def failing(name: str, error: OSError, times: int = 1) -> Callable[..., object]:
 @pytest.mark.full
 @pytest.mark.parametrize("step", ["rename", "unlink"])
 @pytest.mark.parametrize("number", [28, 5])
-def test_an_error_before_the_rename_leaves_the_old_state_at_work(
+def test_an_error_before_the_rename_leaves_the_old_state_usable(
     old: LayeredStore, monkeypatch: pytest.MonkeyPatch, step: str, number: int
 ) -> None:
     incoming = old.receive(NEW_INDEX, NEW_DIGEST)
@@ -276,7 +282,7 @@ def test_an_error_before_the_rename_leaves_the_old_state_at_work(
     old.put(b"Igoes on", b"1")
     old.mark_applied(6)
     old.checkpoint()
-    bring(old, NEW)
+    replace_state(old, NEW)
     assert dict(old.full_scan()) == NEW
 
 
@@ -285,14 +291,14 @@ def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> 
     fill(store, {b"Ia": b"1"}, 5)
     store.checkpoint()
     with pytest.raises(StoreFull):
-        bring(store, {b"I%06d" % n: bytes(500) for n in range(5000)})
+        replace_state(store, {b"I%06d" % n: bytes(500) for n in range(5000)})
     assert (dict(store.full_scan()), store.index_applied) == ({b"Ia": b"1"}, 5)
     assert sorted(path.name for path in (tmp_path / "state").iterdir()) == ["data.mdb", "keelfs.lock", "lock.mdb"]
     store.close()
 
 
 @pytest.mark.needs("namespaces")
-def test_a_real_full_disk_leaves_the_old_state_and_the_space(tmp_path: Path) -> None:
+def test_a_replacement_on_a_full_disk_keeps_the_old_state_and_frees_its_space(tmp_path: Path) -> None:
     point = tmp_path / "disk"
     point.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(point)], check=True)
@@ -302,10 +308,10 @@ def test_a_real_full_disk_leaves_the_old_state_and_the_space(tmp_path: Path) -> 
         store.checkpoint()
         free = os.statvfs(point).f_bavail
         with pytest.raises(StoreFull):
-            bring(store, {b"I%06d" % n: bytes(900) for n in range(12_000)})
+            replace_state(store, {b"I%06d" % n: bytes(900) for n in range(12_000)})
         assert os.statvfs(point).f_bavail == free
         assert (dict(store.full_scan()), store.index_applied) == (OLD, 5)
-        bring(store, NEW)
+        replace_state(store, NEW)
         assert dict(store.full_scan()) == NEW
         store.close()
     finally:
@@ -324,12 +330,12 @@ PAIRS = st.dictionaries(
 @pytest.mark.full
 @settings(max_examples=50, deadline=None)
 @given(pairs=PAIRS, cuts=st.integers(1, 50_000))
-def test_a_stream_gives_back_its_pairs_however_it_is_cut(pairs: dict[bytes, bytes], cuts: int) -> None:
+def test_a_state_stream_round_trips_however_it_is_split(pairs: dict[bytes, bytes], cuts: int) -> None:
     chunks = list(state_stream.encode(sorted(pairs.items())))
     assert all(len(chunk) == state_stream.CHUNK_BYTES for chunk in chunks[:-1])
     assert 0 < len(chunks[-1]) <= state_stream.CHUNK_BYTES
     data = b"".join(chunks)
-    pieces = [data[at : at + cuts] for at in range(0, len(data), cuts)]
+    pieces = [data[offset : offset + cuts] for offset in range(0, len(data), cuts)]
     for source in (chunks, pieces):
         assert [pair for run in state_stream.decode(source) for pair in run] == sorted(pairs.items())
     assert state_stream.digest_of(sorted(pairs.items()))[1] == len(pairs)
@@ -338,20 +344,22 @@ def test_a_stream_gives_back_its_pairs_however_it_is_cut(pairs: dict[bytes, byte
 @pytest.mark.full
 @settings(max_examples=100, deadline=None)
 @given(pairs=st.dictionaries(st.binary(min_size=1, max_size=4), st.binary(max_size=4), max_size=5), data=st.data())
-def test_a_damaged_stream_is_refused_or_another_valid_one(pairs: dict[bytes, bytes], data: st.DataObject) -> None:
-    whole = bytearray(b"".join(state_stream.encode(sorted((b"I" + key, value) for key, value in pairs.items()))))
-    whole[data.draw(st.integers(0, len(whole) - 1))] ^= data.draw(st.integers(1, 255))
+def test_a_damaged_state_stream_is_refused_unless_it_is_a_valid_encoding(
+    pairs: dict[bytes, bytes], data: st.DataObject
+) -> None:
+    encoded = bytearray(b"".join(state_stream.encode(sorted((b"I" + key, value) for key, value in pairs.items()))))
+    encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
     try:
-        got = [pair for run in state_stream.decode([bytes(whole)]) for pair in run]
+        decoded = [pair for run in state_stream.decode([bytes(encoded)]) for pair in run]
     except ValueError:
         return
-    assert b"".join(state_stream.encode(got)) == whole
+    assert b"".join(state_stream.encode(decoded)) == encoded
 
 
 @pytest.mark.full
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(seed=st.integers(0, 10**6), data=st.data())
-def test_a_view_is_the_state_of_its_index_while_entries_and_checkpoints_go_on(
+def test_a_view_is_unaffected_by_later_entries_and_checkpoints(
     tmp_path_factory: pytest.TempPathFactory, seed: int, data: st.DataObject
 ) -> None:
     rng = random.Random(seed)
@@ -387,24 +395,24 @@ def test_a_view_is_the_state_of_its_index_while_entries_and_checkpoints_go_on(
     for name in data.draw(moves):
         move(name)
     view, expected, index = store.view(), sorted(model.items()), store.index_applied
-    first = data.draw(st.booleans())
+    starts_early = data.draw(st.booleans())
     pairs = view.pairs()
-    got = [next(pairs)] if first and expected else []
+    scanned = [next(pairs)] if starts_early and expected else []
     for name in data.draw(moves):
         move(name)
-    thread = threading.Thread(target=lambda: got.extend(pairs))
+    thread = threading.Thread(target=lambda: scanned.extend(pairs))
     thread.start()
     for _ in range(20):
         apply()
     thread.join()
-    assert (got, view.index) == (expected, index)
+    assert (scanned, view.index) == (expected, index)
     view.close()
     view.close()
     store.close()
 
 
-def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) -> None:
-    for end in (lambda: old._disk.grow(1 << 31), lambda: bring(old, NEW), old.close):  # noqa: SLF001
+def test_growing_replacing_or_closing_the_store_closes_its_views(old: LayeredStore) -> None:
+    for end in (lambda: old._disk.grow(1 << 31), lambda: replace_state(old, NEW), old.close):  # noqa: SLF001
         pairs = old.view().pairs()
         next(pairs)
         end()
@@ -412,7 +420,7 @@ def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) ->
             list(pairs)
 
 
-def test_no_digest_is_of_sixteen_bytes(old: LayeredStore) -> None:
+def test_receive_refuses_a_digest_that_is_not_16_bytes(old: LayeredStore) -> None:
     for store in (MemoryStore(), old):
         with pytest.raises(ValueError, match="16 bytes"):
             store.receive(store.index_applied + 1, NO_DIGEST[1:])

@@ -1,7 +1,7 @@
 """The store contract that the core relies on (keelfs/core/txn.py), for the in-memory and the layered store.
 
-The layered store is put through the suite once per place where data can be: a test writes through `World`, which moves the
-layers between the writes, so that each test also is a test of what masks what. Random histories: test_store_layered.py.
+Each test runs once for every layer that can hold data. It writes through `World`, which moves data between the layers after
+each write, so it also checks that upper layers mask lower ones. For random histories, see test_store_layered.py.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def checkpoint(store: LayeredStore) -> None:
 
 
 class World:
-    """A store, and where its data lies after each `settle`."""
+    """A store whose data moves between the layers at each call of `settle`."""
 
     def __init__(self, store: LayeredStore | MemoryStore, move: Callable[[LayeredStore], None]) -> None:
         self.store = store
@@ -50,11 +50,11 @@ class World:
 
 
 def stay_hot(store: LayeredStore) -> None:
-    """All in the hot layer."""
+    """Leave all data in the hot layer."""
 
 
 def freeze_once(store: LayeredStore) -> None:
-    """The first settlement is frozen, later ones are hot above it."""
+    """Freeze the first batch of writes, and leave later ones in the hot layer above it."""
     if not store.is_frozen:
         store.freeze()
 
@@ -64,7 +64,7 @@ def to_disk(store: LayeredStore) -> None:
 
 
 class DiskThenFrozenThenHot:
-    """Each settlement pushes the one before it one layer down."""
+    """Each call pushes the earlier writes one layer down."""
 
     def __call__(self, store: LayeredStore) -> None:
         if store.is_frozen:
@@ -107,12 +107,12 @@ def test_undone_writes_leave_no_trace(world: World) -> None:
     world.store.take_back()
     assert dict(world.store.full_scan()) == before
     assert world.keys(b"I") == [inode(1), inode(2), inode(3)]
-    world.store.skip(world.store.index_applied)  # nothing is left of the entry
+    world.store.skip(world.store.index_applied)  # would raise if any write of the entry remained
     world.fill(inode(4))
     assert world.keys(b"I") == [inode(1), inode(2), inode(3), inode(4)]
 
 
-def test_paging_with_after_sees_every_key_once_while_others_come_and_go(world: World) -> None:
+def test_a_paged_scan_sees_each_stable_key_once_despite_other_writes(world: World) -> None:
     stable = [inode(5, b"s%03d" % n) for n in range(60)]
     world.fill(*stable)
     seen: list[bytes] = []
@@ -129,7 +129,7 @@ def test_paging_with_after_sees_every_key_once_while_others_come_and_go(world: W
     assert [key for key in seen if key in set(stable)] == stable
 
 
-def test_a_scan_that_is_left_early_disturbs_nothing(world: World) -> None:
+def test_an_abandoned_scan_does_not_affect_later_writes_or_scans(world: World) -> None:
     world.fill(*(inode(n) for n in range(1, 20)))
     scan = world.store.scan(b"I")
     assert next(scan)[0] == inode(1)
@@ -139,8 +139,8 @@ def test_a_scan_that_is_left_early_disturbs_nothing(world: World) -> None:
     assert next(world.store.scan(b"I"))[0] == inode(2)
 
 
-def test_a_scan_is_positioned_at_the_call(world: World) -> None:
-    """Two open scans do not share a position, and consuming one later gives what was there when it was made."""
+def test_open_scans_have_independent_positions(world: World) -> None:
+    """A scan that is consumed later still yields the keys that existed when it was created."""
     world.fill(*(inode(n) for n in range(1, 6)))
     first, second = world.store.scan(b"I"), world.store.scan(b"I", inode(3))
     assert [key for key, _ in second] == [inode(4), inode(5)]
@@ -149,7 +149,7 @@ def test_a_scan_is_positioned_at_the_call(world: World) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("size", [1, 2000, 4096, 64 << 10, 65537, 1 << 20])
-def test_values_of_every_size(world: World, size: int) -> None:
+def test_values_of_every_size_round_trip(world: World, size: int) -> None:
     value = bytes(range(256)) * (size // 256) + b"t" * (size % 256)
     world.fill(inode(1), inode(3))
     world.store.put(inode(2), value)
@@ -161,14 +161,14 @@ def test_values_of_every_size(world: World, size: int) -> None:
     assert world.store.get(inode(2)) == value[::-1]
 
 
-def test_keys_of_the_least_and_greatest_length(world: World) -> None:
+def test_keys_of_minimum_and_maximum_length_are_accepted(world: World) -> None:
     world.fill(b"a", b"a" * 511, b"b" * 510)
     assert world.keys(b"a") == [b"a", b"a" * 511]
     assert world.store.get(b"b" * 510) is not None
 
 
 @pytest.mark.parametrize("key", [b"", b"a" * 512, b"\0state"], ids=["empty", "too long", "reserved"])
-def test_a_key_that_the_disk_could_not_take_is_refused_at_once(world: World, key: bytes) -> None:
+def test_writing_an_invalid_key_is_refused_immediately(world: World, key: bytes) -> None:
     world.fill(b"a" * 20)
     with pytest.raises(ValueError, match="key"):
         world.store.put(key, b"v")
@@ -179,19 +179,19 @@ def test_a_key_that_the_disk_could_not_take_is_refused_at_once(world: World, key
 
 
 @pytest.mark.parametrize("key", [b"", b"a" * 512])
-def test_looking_up_an_impossible_key_is_refused(world: World, key: bytes) -> None:
+def test_looking_up_an_invalid_key_is_refused(world: World, key: bytes) -> None:
     with pytest.raises(ValueError, match="key"):
         world.store.get(key)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("prefix", [b"", b"\0", b"a" * 512])
-def test_an_impossible_prefix_is_refused(world: World, prefix: bytes) -> None:
+def test_scanning_an_invalid_prefix_is_refused(world: World, prefix: bytes) -> None:
     with pytest.raises(ValueError, match="prefix"):
         world.store.scan(prefix)
 
 
-def test_the_image_is_everything_in_order_and_stays_as_it_was(world: World) -> None:
+def test_a_full_scan_is_complete_sorted_and_unaffected_by_later_writes(world: World) -> None:
     world.fill(b"\x01", inode(1), inode(2, b"x"))
     world.fill(b"Z", inode(3), b"\xff" * 20)
     world.remove(inode(1))
@@ -217,7 +217,7 @@ def test_the_applied_index_only_rises(world: World) -> None:
     assert store.index_durable <= 5
 
 
-def test_the_twin_catches_a_write_during_a_scan() -> None:
+def test_the_memory_store_detects_a_write_during_a_scan() -> None:
     store = MemoryStore()
     for n in range(3):
         store.put(inode(n), b"")

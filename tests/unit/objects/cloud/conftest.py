@@ -17,7 +17,7 @@ from tests.kit.stores.object_servers import CREDENTIALS
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeStore]:
-    """Also an environment with nothing but keys for it, and retries without pauses."""
+    """Run a fake bucket server. The environment has only its credentials, and retries have no delay."""
     for name in list(os.environ):
         if name.startswith(("AWS_", "GOOGLE_", "AZURE_")) or name.lower().endswith("_proxy") or name == "REQUESTS_CA_BUNDLE":
             monkeypatch.delenv(name)
@@ -36,9 +36,9 @@ def connect(fake: FakeStore) -> Iterator[Callable[[str], CloudStore]]:
 
 @pytest.fixture
 def store(fake: FakeStore, connect: Callable[[str], CloudStore]) -> CloudStore:
-    """In use, as after a mount's probe. It has the object `x`."""
-    opened = connect(f"s3://bucket?endpoint={fake.endpoint}")
-    opened.probe()
-    opened.put("x", [b"0123456789"])
+    """A store that has been probed, as by a mount, and contains the object `x`."""
+    cloud_store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    cloud_store.probe()
+    cloud_store.put("x", [b"0123456789"])
     fake.seen.clear()
-    return opened
+    return cloud_store

@@ -1,4 +1,4 @@
-"""What KeelFS says about a bucket's own policies, and uploads to a bucket with an object lock."""
+"""Findings about a bucket's own policies, and uploads to a bucket with an object lock."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ NOT_SET = {
 }
 EXPIRES = "<Expiration><Days>30</Days></Expiration>"
 VERSIONS = "<V><Status>Enabled</Status></V>"
-OLD_VERSIONS_END = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>"
+OLD_VERSIONS_EXPIRE = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>"
 EXPIRY = 'expiry-date="Fri, 21 Dec 2040 00:00:00 GMT", rule-id="tidy"'
 
 
 def configure(fake: FakeStore, answers: dict[str, str]) -> str:
-    """Returns the URL of a store below `top/`."""
+    """Make the bucket return these configuration documents, by subresource. Return the URL of a store below `top/`."""
 
     def fault(call: Call) -> None:
-        what = urlsplit(call.path).query.removesuffix("=")
-        if what in answers:
-            call.reply(200, answers[what].encode())
-        elif what in NOT_SET:
-            call.refuse(404, NOT_SET[what])
+        subresource = urlsplit(call.path).query.removesuffix("=")
+        if subresource in answers:
+            call.reply(200, answers[subresource].encode())
+        elif subresource in NOT_SET:
+            call.refuse(404, NOT_SET[subresource])
 
     fake.fault = fault
     return f"s3://bucket/top?endpoint={fake.endpoint}"
@@ -62,8 +62,8 @@ def below(prefix: str) -> str:
     return f"<Filter><Prefix>{prefix}</Prefix></Filter>"
 
 
-def moves(to: str) -> str:
-    return f"<Transition><Days>9</Days><StorageClass>{to}</StorageClass></Transition>"
+def transition(storage_class: str) -> str:
+    return f"<Transition><Days>9</Days><StorageClass>{storage_class}</StorageClass></Transition>"
 
 
 def public(resource: str, **more: object) -> dict[str, str]:
@@ -71,7 +71,7 @@ def public(resource: str, **more: object) -> dict[str, str]:
     return {"policy": json.dumps({"Statement": statement})}
 
 
-#: What the bucket answers; whether the only finding is fatal, and a part of its text.
+#: Each case has the bucket's responses and the expected finding, if any: whether it is fatal, and a part of its text.
 CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
     ({}, None),
     (rule(EXPIRES), (True, "rule 'tidy' of s3://bucket deletes KeelFS's objects after 30 days")),
@@ -88,11 +88,11 @@ CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
     (rule(EXPIRES, "<Filter><Tag><Key>a</Key><Value>b</Value></Tag></Filter>"), None),
     (rule(EXPIRES, status="Disabled"), None),
     (rule("<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"), None),
-    (rule(moves("GLACIER")), (True, "to GLACIER after 9 days")),
-    (rule(moves("GLACIER_IR")), None),
-    (rule(moves("TAPE")), (False, "'TAPE'")),
+    (rule(transition("GLACIER")), (True, "to GLACIER after 9 days")),
+    (rule(transition("GLACIER_IR")), None),
+    (rule(transition("TAPE")), (False, "'TAPE'")),
     ({"versioning": VERSIONS}, (False, '"NoncurrentDays": 7')),
-    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_END)}, None),
+    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_EXPIRE)}, None),
     ({"object-lock": "<O><Rule><DefaultRetention><Days>5</Days></DefaultRetention></Rule></O>"}, (False, "for 5 days")),
     (public("*"), (False, "everybody")),
     (public("website/*"), None),
@@ -109,45 +109,49 @@ CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
 ]
 
 
-def test_only_policies_that_reach_the_objects_are_reported(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_bucket_policies_that_affect_the_stores_objects_are_reported(
+    fake: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import boto3
 
     session = boto3.Session()
-    monkeypatch.setattr(boto3, "Session", lambda: session)  # each one parses the description of S3 again
+    monkeypatch.setattr(boto3, "Session", lambda: session)  # each new session would parse the S3 service model again
     for answers, expected in CASES:
-        found = policies.check(configure(fake, answers), prefixes=["main"])
-        assert len(found) == bool(expected), (found, str(answers)[:300])
-        assert expected is None or (found[0].is_fatal == expected[0] and expected[1] in found[0].text), found
-    assert {seen[0] for seen in fake.seen} == {"GET"}
+        findings = policies.check(configure(fake, answers), prefixes=["main"])
+        assert len(findings) == bool(expected), (findings, str(answers)[:300])
+        assert expected is None or (findings[0].is_fatal == expected[0] and expected[1] in findings[0].text), findings
+    assert {request[0] for request in fake.seen} == {"GET"}
 
 
-def test_a_rule_for_one_volume_is_found_by_its_objects(fake: FakeStore, connect: Connect) -> None:
+def test_a_lifecycle_rule_is_matched_against_the_volumes_found_in_the_store(fake: FakeStore, connect: Connect) -> None:
     url = configure(fake, rule(EXPIRES, below("top/ma")))
     connect(url).put("main/shared/owner", [b"{}"])
-    assert [one.is_fatal for one in policies.check(url)] == [True]
+    assert [finding.is_fatal for finding in policies.check(url)] == [True]
 
 
 @pytest.mark.full
-def test_keys_that_may_not_read_the_policies_still_learn_of_an_expiry(fake: FakeStore, connect: Connect) -> None:
+def test_an_expiry_is_detected_even_without_permission_to_read_policies(fake: FakeStore, connect: Connect) -> None:
     def fault(call: Call) -> None:
         if call.path.endswith("=") and "list-type" not in call.path:
             call.refuse(403, "AccessDenied")
         elif expires and "/chunks/" in call.key and call.command in ("PUT", "HEAD"):
             call.reply(200, headers={"x-amz-expiration": EXPIRY})
 
-    url, expires, fake.fault, said = f"s3://bucket?endpoint={fake.endpoint}", False, fault, list[str]()
+    url = f"s3://bucket?endpoint={fake.endpoint}"
+    expires, warnings = False, list[str]()
+    fake.fault = fault
     connect(url).put("old/chunks/0/0/1_0_1", [b"x"])
-    policies.require(url, ["main"], said.append)
-    (warning,) = said
+    policies.require(url, ["main"], warnings.append)
+    (warning,) = warnings
     assert "are unknown: lifecycle rules" in warning
     assert "s3:GetLifecycleConfiguration" in warning
     expires = True
     with pytest.raises(ClientError, match=r"a lifecycle rule will delete .*tidy"):
         check_store(url, "main")
-    assert [(one.is_fatal, one.is_unknown) for one in policies.check(url)] == [(True, False), (False, True)]
+    assert [(finding.is_fatal, finding.is_unknown) for finding in policies.check(url)] == [(True, False), (False, True)]
 
 
-def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: FakeStore) -> None:
+def test_backup_setup_refuses_an_empty_bucket_that_reports_an_expiry(fake: FakeStore) -> None:
     def fault(call: Call) -> None:
         if call.path.endswith("=") and "list-type" not in call.path:
             call.refuse(403, "AccessDenied")
@@ -155,12 +159,12 @@ def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: Fak
             call.reply(200, headers={"x-amz-expiration": EXPIRY})
 
     fake.fault = fault
-    with mock.patch.object(backup, "asked"), pytest.raises(ClientError, match="a lifecycle rule will delete"):
+    with mock.patch.object(backup, "cluster_client"), pytest.raises(ClientError, match="a lifecycle rule will delete"):
         backup.setup(store=f"s3://bucket?endpoint={fake.endpoint}")
 
 
 @pytest.mark.full
-def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:
+def test_mirrors_and_store_moves_refuse_a_bucket_with_an_expiry_rule(fake: FakeStore, tmp_path: Path) -> None:
     url, client = configure(fake, rule(EXPIRES)), mock.Mock()
     client.kept_for_backups.return_value = 0
     client.volume.return_value = admin_pb2.Volume(name="main", settings_json=json.dumps({"store": f"file://{tmp_path}"}))
@@ -171,45 +175,47 @@ def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore
     client.set_volume.assert_not_called()
 
 
-def test_a_store_that_hangs_is_unknown(fake: FakeStore) -> None:
-    go_on = threading.Event()
-    fake.fault = lambda call: (go_on.wait(60), call.refuse(403, "AccessDenied"))
-    (found,) = policies.check(f"s3://bucket?endpoint={fake.endpoint}", limit_s=0.05)
-    go_on.set()
+def test_a_policy_check_that_times_out_reports_unknown(fake: FakeStore) -> None:
+    release = threading.Event()
+    fake.fault = lambda call: (release.wait(60), call.refuse(403, "AccessDenied"))
+    (finding,) = policies.check(f"s3://bucket?endpoint={fake.endpoint}", limit_s=0.05)
+    release.set()
     for thread in threading.enumerate():
         if thread.name == "policies":
             thread.join()
-    assert found.is_unknown
-    assert "has not answered" in found.text
+    assert finding.is_unknown
+    assert "has not answered" in finding.text
 
 
-def test_other_clouds_are_said_to_be_unchecked(fake: FakeStore, tmp_path: Path) -> None:
+def test_policies_of_other_clouds_are_reported_as_unchecked(fake: FakeStore, tmp_path: Path) -> None:
     keys = (("GOOGLE_SERVICE_ACCOUNT_KEY", google_key(fake.endpoint)),)
-    (found,) = policies.check(f"gs://bucket?endpoint={fake.endpoint}", keys)
-    assert found.is_unknown
-    assert "does not read the lifecycle rules" in found.text
+    (finding,) = policies.check(f"gs://bucket?endpoint={fake.endpoint}", keys)
+    assert finding.is_unknown
+    assert "does not read the lifecycle rules" in finding.text
     assert policies.check(f"file://{tmp_path}/none") == []
 
 
 def locked(call: Call) -> None:
-    """As S3 with a default retention."""
+    """Refuse an upload without a checksum, as S3 does for a bucket with a default retention."""
     md5 = base64.b64encode(hashlib.md5(call.body).digest()).decode()
-    has_checksum = call.headers["Content-MD5"] == md5 or any(one.lower().startswith("x-amz-checksum-") for one in call.headers)
+    has_checksum = call.headers["Content-MD5"] == md5 or any(
+        header.lower().startswith("x-amz-checksum-") for header in call.headers
+    )
     if call.command == "PUT" and not has_checksum:
         call.refuse(400, "InvalidRequest")
 
 
-def test_uploads_to_a_bucket_with_an_object_lock_have_a_checksum_and_stay_fast(fake: FakeStore, connect: Connect) -> None:
+def test_uploads_under_an_object_lock_have_a_checksum_and_still_use_obstore(fake: FakeStore, connect: Connect) -> None:
     fake.fault = locked
     store = connect(f"s3://bucket?endpoint={fake.endpoint}")
     store.probe()
     store.put("x", [b"x"])
     fake.seen.clear()
     store.put("y", [b"y"])
-    assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True)]
+    assert [request[:3] for request in fake.seen] == [("PUT", "y", True)]
 
 
-def test_presigned_uploads_have_an_md5_only_if_the_bucket_wants_it(
+def test_presigned_uploads_have_an_md5_only_if_the_bucket_requires_it(
     fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority, certificate = certificates(tmp_path)
@@ -219,7 +225,7 @@ def test_presigned_uploads_have_an_md5_only_if_the_bucket_wants_it(
         def upload() -> list[bool]:
             secure.seen.clear()
             client.put(f"{secure.endpoint}/bucket/x", "x", [b"x"], {"content-length": "1"})
-            return ["content-md5" in seen[3] for seen in secure.seen]
+            return ["content-md5" in request[3] for request in secure.seen]
 
         secure.fault = lambda call: call.refuse(400, "InvalidRequest")  # for another reason
         with pytest.raises(ObjectStoreError):

@@ -1,4 +1,4 @@
-"""What a store's failures mean, and which of them a caller never sees."""
+"""How failures of a cloud store are classified, and which of them are retried without the caller noticing."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
     store.put("y", [b"data"])
     assert type(memoryview(store.get("y", 1, 2)).obj).__module__ == "obstore"
     assert isinstance(failure(partial(store.get, "missing")), ObjectMissing)
-    assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True), ("GET", "y", True), ("GET", "missing", True)]
+    assert [request[:3] for request in fake.seen] == [("PUT", "y", True), ("GET", "y", True), ("GET", "missing", True)]
 
 
 @pytest.mark.full
@@ -75,7 +75,7 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
         (403, "QuotaExceeded", ObjectStoreFull, False),
     ],
 )
-def test_answers_are_translated(
+def test_error_responses_are_translated_to_store_errors(
     store: CloudStore, fake: FakeStore, status: int, code: str, kind: type[ObjectStoreError], transient: bool
 ) -> None:
     fake.fault = lambda call: call.refuse(status, code)
@@ -99,7 +99,7 @@ def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fa
     fake.fault = lambda call: len(fake.seen) % 4 and (call.command == "GET" or fault is not Call.cut) and fault(call)
     store.probe()
     assert store.get("x") == b"0123456789"
-    assert [one.key for one in store.list("")] == ["x"]
+    assert [info.key for info in store.list("")] == ["x"]
     fake.fault = fault
     assert failure(partial(store.get, "x")).transient
     with pytest.raises(ObjectStoreError):
@@ -118,8 +118,10 @@ def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fa
         (404, b""),
     ],
 )
-def test_a_proxys_answer_is_not_taken_for_the_stores(store: CloudStore, fake: FakeStore, status: int, page: bytes) -> None:
-    """Its 200 acknowledged a block that was never stored, and the others gave EIO at once."""
+def test_an_http_proxys_response_is_not_mistaken_for_the_stores(
+    store: CloudStore, fake: FakeStore, status: int, page: bytes
+) -> None:
+    """Regression: a proxy's 200 acknowledged a block that was never stored, and its other responses caused an immediate EIO."""
     url, headers = store.signer().url, store.bucket.put_headers(1)
     fake.fault = lambda call: call.reply(status, page)
     with closing(UrlClient()) as client:
@@ -134,11 +136,16 @@ def test_a_proxys_answer_is_not_taken_for_the_stores(store: CloudStore, fake: Fa
             assert failure(call).transient
 
 
-def test_a_store_without_etags_gets_each_upload_once(store: CloudStore, fake: FakeStore) -> None:
+def test_a_store_without_etags_gets_only_its_first_upload_twice(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"data" * (call.command == "HEAD"))
     for key in "abc":
         store.put(key, [b"data"])
-    assert [seen[1:3] for seen in fake.seen if seen[0] == "PUT"] == [("a", True), ("a", False), ("b", False), ("c", False)]
+    assert [request[1:3] for request in fake.seen if request[0] == "PUT"] == [
+        ("a", True),
+        ("a", False),
+        ("b", False),
+        ("c", False),
+    ]
 
 
 def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake: FakeStore) -> None:
@@ -151,20 +158,20 @@ def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake
         read = partial(connection.send, BucketRequest("GET", "x"), "read x")
         read()
         fake.fault = lambda call: call.refuse(403, "AccessDenied")
-        with pytest.raises(ObjectDenied) as of_a_command:
+        with pytest.raises(ObjectDenied) as command_error:
             read()
-        assert not of_a_command.value.transient
+        assert not command_error.value.transient
         assert [is_transient(at_s) for at_s in (0, 9, 11, 60, 110, 200)] == [True, True, False, False, False, True]
 
 
-def test_silence_ends_a_request(fake: FakeStore, store: CloudStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    def half(call: Call) -> None:
+def test_a_stalled_response_times_out(fake: FakeStore, store: CloudStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    def stall_halfway(call: Call) -> None:
         call.cut()
         select.select([call.connection], [], [], DEADLINE_S)  # until the client hangs up
 
     monkeypatch.setattr(http, "STALL_S", 0.2)
-    store.close()  # obstore gets the time with its next client
-    fake.fault = half
+    store.close()  # only a new obstore client picks up the timeout
+    fake.fault = stall_halfway
     error = failure(partial(store.get, "x"))
     assert error.transient
     assert "does not answer" in str(error)
@@ -174,7 +181,7 @@ def test_silence_ends_a_request(fake: FakeStore, store: CloudStore, monkeypatch:
 def test_a_slow_upload_that_makes_progress_succeeds(
     fake: FakeStore, store: CloudStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """obstore's time-out for silence covers the whole of an upload."""
+    """obstore applies its read timeout to the whole upload, even while it makes progress."""
 
     def slowly(call: Call) -> bytes:
         pieces = []
@@ -187,10 +194,10 @@ def test_a_slow_upload_that_makes_progress_succeeds(
     store.close()
     fake.receive = slowly
     once(partial(store.put, "large", [bytes(48 << 20)]))
-    assert ("PUT", "large", False) in [seen[:3] for seen in fake.seen]
+    assert ("PUT", "large", False) in [request[:3] for request in fake.seen]
 
 
-def test_the_second_client_keeps_its_connection(store: CloudStore, fake: FakeStore) -> None:
+def test_the_fallback_http_client_reuses_its_connection(store: CloudStore, fake: FakeStore) -> None:
     ports: set[object] = set()
     fake.fault = lambda call: call.refuse(500, "InternalError") if call.is_native else ports.add(call.client_address)
     store.probe()
@@ -199,15 +206,15 @@ def test_the_second_client_keeps_its_connection(store: CloudStore, fake: FakeSto
     assert len(ports) == 1
 
 
-def test_obstore_is_left_out_while_it_fails(store: CloudStore, fake: FakeStore) -> None:
+def test_obstore_is_bypassed_while_it_fails(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.is_native and call.cut()
     for _ in range(20):
         assert once(partial(store.get, "x")) == b"0123456789"
-    assert sum(seen[2] for seen in fake.seen) == 3
+    assert sum(request[2] for request in fake.seen) == 3
     fake.fault = lambda call: None
     for _ in range(20):
         store.get("x")
-    assert all(seen[2] for seen in fake.seen[-5:])
+    assert all(request[2] for request in fake.seen[-5:])
 
 
 def test_a_wrong_endpoint_is_reported_soon_but_an_outage_is_retried() -> None:
@@ -222,7 +229,7 @@ def test_a_wrong_endpoint_is_reported_soon_but_an_outage_is_retried() -> None:
     assert sum(waited_s[False]) < 1 < 7 < sum(waited_s[True])
 
 
-def test_an_unknown_name_is_transient(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dns_failure_is_transient(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
@@ -255,10 +262,10 @@ def test_the_region_is_discovered(fake: FakeStore, connect: Connect, monkeypatch
     fake.seen.clear()
     store.put("x", [b"x"])
     assert store.get("x") == b"x"
-    assert [seen[2] for seen in fake.seen if seen[1] == "x"] == [True, True]
+    assert [request[2] for request in fake.seen if request[1] == "x"] == [True, True]
 
 
-def test_the_address_of_a_bucket(connect: Connect) -> None:
+def test_a_buckets_endpoint_is_derived_from_its_url(connect: Connect) -> None:
     assert connect("s3://bucket?region=cn-north-1").endpoint == "https://bucket.s3.cn-north-1.amazonaws.com.cn"
     assert connect("s3://a.b?region=eu-west-1").endpoint == "https://s3.eu-west-1.amazonaws.com/a.b"
     assert connect("s3://bucket?endpoint=https://S3.example:443/").endpoint == "https://s3.example/bucket"
@@ -279,7 +286,7 @@ def test_an_upload_has_the_cheapest_checksum_that_the_store_verifies(fake: FakeS
     assert (second["x-amz-content-sha256"], second.get("x-amz-checksum-crc64nvme")) == (
         ("UNSIGNED-PAYLOAD", "rosUhgp5mIg=") if verifies else (digest, None)
     )
-    assert [one.key for one in store.list("")] == ["a", "b"]
+    assert [info.key for info in store.list("")] == ["a", "b"]
 
 
 def test_without_tls_a_presigned_upload_has_a_checksum(fake: FakeStore, store: CloudStore) -> None:
@@ -290,9 +297,9 @@ def test_without_tls_a_presigned_upload_has_a_checksum(fake: FakeStore, store: C
     assert store.get("y") == b"data"
 
 
-def test_every_upload_asks_for_the_encryption_and_the_class(fake: FakeStore, connect: Connect) -> None:
+def test_every_upload_has_the_encryption_and_storage_class_headers(fake: FakeStore, connect: Connect) -> None:
     store = connect(f"s3://bucket?endpoint={fake.endpoint}&kms_key=alias/k&storage_class=STANDARD_IA")
-    wanted = {
+    expected = {
         "x-amz-server-side-encryption": "aws:kms",
         "x-amz-server-side-encryption-aws-kms-key-id": "alias/k",
         "x-amz-storage-class": "STANDARD_IA",
@@ -301,14 +308,16 @@ def test_every_upload_asks_for_the_encryption_and_the_class(fake: FakeStore, con
         store.probe()
     assert {native for method, _, native, _ in fake.seen if method == "PUT"} == {False, True}
     for method, _, _, headers in fake.seen:  # S3 refuses these headers in a GET
-        assert {name: headers[name] for name in wanted if name in headers and name in headers["authorization"]} == (
-            wanted if method == "PUT" else {}
+        assert {name: headers[name] for name in expected if name in headers and name in headers["authorization"]} == (
+            expected if method == "PUT" else {}
         )
-    assert wanted.items() <= store.bucket.put_headers(1).items()
+    assert expected.items() <= store.bucket.put_headers(1).items()
     assert BucketUrl.of("s3://b?sse=AES256").upload_headers == (("x-amz-server-side-encryption", "AES256"),)
 
 
-def test_a_private_authority(fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_private_ca_is_trusted_through_the_aws_ca_bundle(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     authority, certificate = certificates(tmp_path)
     with FakeStore(certificate).running() as secure:
         url = f"s3://bucket?endpoint={secure.endpoint}"
@@ -327,7 +336,7 @@ def test_a_private_authority(fake: FakeStore, connect: Connect, tmp_path: Path, 
 
 
 @pytest.mark.full
-def test_a_new_authority_needs_no_restart(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_changed_ca_bundle_needs_no_restart(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "new").mkdir()
     (bundle, _), (authority, certificate) = certificates(tmp_path), certificates(tmp_path / "new")
     monkeypatch.setenv("AWS_CA_BUNDLE", str(bundle))
@@ -341,9 +350,8 @@ def test_a_new_authority_needs_no_restart(connect: Connect, tmp_path: Path, monk
         store.probe()
 
 
-def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
-    connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_upload_has_a_checksum_even_over_tls(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """TLS may end at a proxy in front of the store."""
     authority, certificate = certificates(tmp_path)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(authority))
     with FakeStore(certificate).running() as secure:
@@ -354,17 +362,19 @@ def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
 
 
 @pytest.mark.parametrize("exempt", ["127.0.0.1:{port}", "fd00::/8, 127.0.0.0/8"])
-def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, exempt: str) -> None:
+def test_both_http_clients_honor_http_proxy_and_no_proxy(
+    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, exempt: str
+) -> None:
     monkeypatch.setenv("HTTP_PROXY", fake.endpoint)
     connect("s3://bucket?endpoint=http://store.invalid").probe()
     assert {(native, headers["host"]) for _, _, native, headers in fake.seen} == {
-        (one, "store.invalid") for one in (False, True)
+        (native, "store.invalid") for native in (False, True)
     }
     fake.seen.clear()
     monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{free_port()}")
     monkeypatch.setenv("NO_PROXY", exempt.format(port=fake.server_port))
     connect(f"s3://bucket?endpoint={fake.endpoint}").probe()
-    assert {seen[2] for seen in fake.seen} == {False, True}
+    assert {request[2] for request in fake.seen} == {False, True}
 
 
 def test_all_http_libraries_understand_ranges_in_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -391,7 +401,7 @@ def test_delete_falls_back_to_single_deletes(store: CloudStore, fake: FakeStore)
 
 @pytest.mark.full
 @pytest.mark.parametrize("key", ["y", "never named"])
-def test_deletes_that_failed_are_tried_one_by_one(store: CloudStore, fake: FakeStore, key: str) -> None:
+def test_failures_of_a_bulk_delete_are_retried_one_by_one(store: CloudStore, fake: FakeStore, key: str) -> None:
     failed = f"<DeleteResult><Error><Key>{key}</Key><Code>AccessDenied</Code><Message/></Error></DeleteResult>".encode()
     fake.fault = lambda call: call.reply(200, failed) if call.command == "POST" else call.refuse(403, "AccessDenied")
     assert isinstance(failure(partial(store.delete, ["x", "y"])), ObjectDenied)
@@ -399,19 +409,19 @@ def test_deletes_that_failed_are_tried_one_by_one(store: CloudStore, fake: FakeS
 
 @pytest.mark.full
 @pytest.mark.parametrize("key", ["v/", "/v", "v//x", "v/../x", "v/./x", "v/..", "../other/x", "v/a%2Fb +?#é", "v/a\tb"])
-def test_an_odd_key_reaches_no_other_object(store: CloudStore, fake: FakeStore, key: str) -> None:
-    """`volume destroy` deletes whatever a listing has: the folders of a console, and the keys of a hostile client."""
+def test_an_unusual_key_is_not_normalized_to_another_objects_key(store: CloudStore, fake: FakeStore, key: str) -> None:
+    """`volume destroy` deletes every listed key, including folder markers from a web console and keys from a hostile client."""
     fake.fault = lambda call: call.command == "POST" and call.refuse(501, "NotImplemented")
     store.put(key, [b"odd"])
     assert store.get(key) == b"odd"
     store.delete([key])
-    assert [seen[:2] for seen in fake.seen] == [("PUT", key), ("GET", key), ("DELETE", key)]
+    assert [request[:2] for request in fake.seen] == [("PUT", key), ("GET", key), ("DELETE", key)]
 
 
-def test_a_bulk_delete_removes_a_folder_and_not_the_object_of_that_name(store: CloudStore, fake: FakeStore) -> None:
+def test_a_bulk_delete_of_a_folder_marker_keeps_the_object_of_the_same_name(store: CloudStore, fake: FakeStore) -> None:
     store.put("x/", [])
     store.delete(["x/", "y"])
-    assert [one.key for one in store.list("")] == ["x"]
+    assert [info.key for info in store.list("")] == ["x"]
 
 
 @pytest.mark.parametrize("size", [4, HASHED_BYTES_MAX + 1])
@@ -430,7 +440,7 @@ def test_a_proxys_etag_does_not_confirm_an_upload(
             assert failure(call).transient
 
 
-def test_a_proxys_etag_does_not_complete_an_export_in_parts_to_azure(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_proxys_etag_does_not_confirm_a_multipart_export_to_azure(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "a2V5")
     fake.fault = lambda call: call.reply(200, headers={"ETag": '"1"'})
     with closing(ForeignBucket(BucketUrl.of(f"az://box?account=name&endpoint={fake.endpoint}"))) as exported:
@@ -438,11 +448,11 @@ def test_a_proxys_etag_does_not_complete_an_export_in_parts_to_azure(fake: FakeS
         assert "proxy" in str(failure(partial(upload.finish, [upload.add(1, [b"data"])])))
 
 
-def test_only_an_etag_that_is_no_md5_costs_a_further_request(store: CloudStore, fake: FakeStore) -> None:
+def test_an_upload_needs_a_head_request_only_if_its_etag_is_not_the_md5(store: CloudStore, fake: FakeStore) -> None:
     store.put("y", [b"da", b"ta"])
     fake.fault = lambda call: call.command == "PUT" and call.reply(200, headers={"ETag": f'"{"0" * 32}"'})  # as with KMS
     store.put("y", [b"data"])
-    assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True), ("PUT", "y", True), ("HEAD", "y", True)]
+    assert [request[:3] for request in fake.seen] == [("PUT", "y", True), ("PUT", "y", True), ("HEAD", "y", True)]
 
 
 def test_a_login_page_does_not_confirm_an_upload(fake: FakeStore, connect: Connect) -> None:
@@ -454,7 +464,7 @@ def test_a_login_page_does_not_confirm_an_upload(fake: FakeStore, connect: Conne
 
 
 @pytest.mark.parametrize("status", [400, 403, 404])
-def test_a_refusal_that_is_cut_is_a_passing_fault(store: CloudStore, fake: FakeStore, status: int) -> None:
+def test_a_truncated_error_response_is_transient(store: CloudStore, fake: FakeStore, status: int) -> None:
     def cut(call: Call) -> None:
         call.reply(status, b"<Error><Code>NoSuchBu", {"Content-Length": 100})
         call.close_connection = True
@@ -463,7 +473,7 @@ def test_a_refusal_that_is_cut_is_a_passing_fault(store: CloudStore, fake: FakeS
     assert failure(partial(store.get, "x")).transient
 
 
-def test_a_store_that_is_away_does_not_delay_every_signer(
+def test_region_discovery_at_an_unavailable_store_is_not_repeated_per_signer(
     fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", fake.endpoint)
@@ -474,24 +484,24 @@ def test_a_store_that_is_away_does_not_delay_every_signer(
     assert len(fake.seen) == 1
 
 
-def test_the_import_of_one_object_learns_its_class(fake: FakeStore) -> None:
+def test_head_of_a_foreign_object_returns_its_storage_class(fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"x", {"x-amz-storage-class": "GLACIER_IR"})
     with closing(ForeignBucket(BucketUrl.of(f"s3://bucket?endpoint={fake.endpoint}"))) as bucket:
         assert bucket.head("x").storage_class == "GLACIER_IR"
 
 
-def test_a_server_that_ignores_ranges(store: CloudStore, fake: FakeStore) -> None:
+def test_range_reads_work_if_the_server_ignores_the_range_header(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"0123456789")
     ranges = {(2, 3): b"234", (8, None): b"89", (8, 10): b"89", (0, 10): b"0123456789", (-3, 2): b"78", (20, 1): b""}
     assert {span: bytes(store.get("x", *span)) for span in ranges} == ranges
 
 
-def test_another_range_is_not_accepted(store: CloudStore, fake: FakeStore) -> None:
+def test_a_response_with_the_wrong_range_is_a_transient_error(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(206, b"012", {"Content-Range": "bytes 0-2/10"})
     assert failure(partial(store.get, "x", 2, 3)).transient
 
 
-def test_an_answer_is_bounded(store: CloudStore, fake: FakeStore) -> None:
+def test_an_oversized_response_is_refused(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"", {"Content-Length": 1 << 40})
     assert "more than" in str(failure(partial(store.get, "x")))
     fake.fault = lambda call: call.reply(200, bytes(100), {"Content-Length": None, "Connection": "close"})
@@ -499,7 +509,7 @@ def test_an_answer_is_bounded(store: CloudStore, fake: FakeStore) -> None:
 
 
 @pytest.mark.parametrize(
-    ("page", "why"),
+    ("page", "message"),
     [
         (b"<html>Welcome</html>", "not that of a store"),
         (b"<ListBucketResult><Contents>", "damaged"),
@@ -508,9 +518,11 @@ def test_an_answer_is_bounded(store: CloudStore, fake: FakeStore) -> None:
         (b"<Error><Code>InternalError</Code></Error>", "InternalError"),
     ],
 )
-def test_a_listing_never_ends_early(store: CloudStore, fake: FakeStore, page: bytes, why: str) -> None:
+def test_a_malformed_listing_raises_instead_of_ending_early(
+    store: CloudStore, fake: FakeStore, page: bytes, message: str
+) -> None:
     fake.fault = lambda call: call.reply(200, page)
-    assert why in str(failure(lambda: list(store.list(""))))
+    assert message in str(failure(lambda: list(store.list(""))))
 
 
 _FORKS = """
@@ -547,10 +559,10 @@ store.probe()
 
 @pytest.mark.full
 @pytest.mark.parametrize("first_user", ["keelfs", "the program"])
-def test_a_fork_and_an_exit_with_threads_in_obstore(fake: FakeStore, first_user: str) -> None:
+def test_a_process_that_uses_obstore_can_fork_and_exit_with_busy_threads(fake: FakeStore, first_user: str) -> None:
     command = [sys.executable, "-W", "ignore", "-c", _FORKS, f"s3://bucket?endpoint={fake.endpoint}", first_user]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    process = subprocess.run(command, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False)
+    assert (process.returncode, process.stderr) == (0, "")
     assert {(key, native) for _, key, native, _ in fake.seen if key in ("parent", "child")} == {
         ("parent", True),
         ("child", False),
@@ -573,11 +585,11 @@ with multiprocessing.get_context("fork").Pool(2) as workers:
 
 @pytest.mark.full
 def test_forked_workers_of_a_program_read_from_a_bucket(fake: FakeStore, home: Path) -> None:
-    """As those of PyTorch's DataLoader do."""
+    """The workers of PyTorch's DataLoader do this."""
     with Cluster(home, store=f"s3://bucket?endpoint={fake.endpoint}", env=CREDENTIALS) as cluster:
         cluster.start()
         command, env = [sys.executable, "-c", _LOADER, cluster.url], {**cluster.env, "KEELFS_CACHE_SIZE": "0"}
-        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    assert done.stdout.split() == [str(1 << 20)] * 3, done.stderr
-    seen = {(method, native) for method, key, native, _ in fake.seen if "/chunks/" in key}
-    assert seen == {("PUT", True), ("HEAD", True), ("GET", False)}
+        process = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert process.stdout.split() == [str(1 << 20)] * 3, process.stderr
+    chunk_requests = {(method, native) for method, key, native, _ in fake.seen if "/chunks/" in key}
+    assert chunk_requests == {("PUT", True), ("HEAD", True), ("GET", False)}

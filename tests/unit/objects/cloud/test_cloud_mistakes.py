@@ -21,7 +21,7 @@ Connect = Callable[[str], CloudStore]
 
 
 @pytest.mark.parametrize(
-    ("scheme", "proxy", "why"),
+    ("scheme", "proxy", "message"),
     [
         ("http", "http://user:hunter2@127.0.0.1:{closed}", "Connection refused"),
         ("https", "http://user:hunter2@127.0.0.1:{open}", "the proxy refuses with 501"),  # it does not know CONNECT
@@ -29,16 +29,18 @@ Connect = Callable[[str], CloudStore]
     ],
 )
 def test_a_failure_names_the_proxy_but_not_its_password(
-    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, scheme: str, proxy: str, why: str
+    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, scheme: str, proxy: str, message: str
 ) -> None:
     monkeypatch.setenv(f"{scheme.upper()}_PROXY", proxy.format(closed=free_port(), open=fake.server_port))
-    with pytest.raises(ObjectStoreError, match=rf"store.invalid through the proxy 127.0.0.1:\d+: {why}") as caught:
+    with pytest.raises(ObjectStoreError, match=rf"store.invalid through the proxy 127.0.0.1:\d+: {message}") as caught:
         connect(f"s3://bucket?endpoint={scheme}://store.invalid").probe()
     assert "hunter2" not in str(caught.value)
 
 
-def test_tls_to_a_server_without_it(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    def answer(call: Call) -> None:  # the usual one waits for the end of a line
+def test_https_to_a_plain_http_server_suggests_the_right_scheme(
+    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer(call: Call) -> None:  # the default handler would wait for the end of a line
         call.request.recv(1 << 16)
         call.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
@@ -56,14 +58,16 @@ def test_tls_to_a_server_without_it(fake: FakeStore, connect: Connect, monkeypat
         ("&kms_key=gone", 404, b"<Code>kms:KeyNotFound</Code>", "accepts the URL's sse and kms_key", ExitCode.FAILURE),
     ],
 )
-def test_format_gives_advice(fake: FakeStore, options: str, status: int, body: bytes, advice: str, exit_code: int) -> None:
+def test_the_store_check_of_format_explains_common_mistakes(
+    fake: FakeStore, options: str, status: int, body: bytes, advice: str, exit_code: int
+) -> None:
     fake.fault = lambda call: call.reply(status if call.key else 200, body)
     with pytest.raises(ClientError, match=advice) as caught:
         check_store(f"s3://bucket?endpoint={fake.endpoint}{options}", "main")
     assert caught.value.exit_code == exit_code
 
 
-def test_a_file_of_keys_may_be_written_for_a_shell(
+def test_the_keys_file_may_use_shell_syntax(
     fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "keys").write_text("export AWS_ACCESS_KEY_ID=\"filed\"\nexport AWS_SECRET_ACCESS_KEY='secret'\n")
@@ -75,7 +79,7 @@ def test_a_file_of_keys_may_be_written_for_a_shell(
 @pytest.mark.parametrize(
     ("url", "module", "extra"), [("gs://bucket", "google.auth", "gcs"), ("az://box?account=acct", "azure.core", "azure")]
 )
-def test_a_missing_extra_is_installed_from_a_clone(
+def test_the_error_for_a_missing_extra_gives_the_install_command(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, url: str, module: str, extra: str
 ) -> None:
     monkeypatch.setitem(sys.modules, f"{module}.exceptions", None)

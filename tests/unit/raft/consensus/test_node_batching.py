@@ -1,4 +1,4 @@
-"""batching.py in a node: who gets entries and rounds at once, and that holding them back delays nobody for long."""
+"""Batching in a node: which followers get entries and read rounds immediately, and that the others are not delayed for long."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.raft.node_harness import TIMING, Lab, leading
 
 
 def write(lab: Lab, payload: bytes = b"x") -> list[str]:
-    """Propose an entry; who is sent something."""
+    """Propose an entry, flush, and return the names of the nodes that were sent a message."""
     lab.node.propose(payload, lab.raft_log.last_index + 1)
     return [name for name, _ in lab.flush()]
 
@@ -23,7 +23,7 @@ def read(lab: Lab) -> list[str]:
 
 
 def wait(lab: Lab, seconds: float) -> list[str]:
-    """The node wants a flush in `seconds`; who is sent something then."""
+    """Assert that the next flush is due in `seconds`, run it then, and return the recipients of its messages."""
     assert lab.node.flush_in() == pytest.approx(seconds)
     lab.now += seconds
     return [name for name, _ in lab.flush()]
@@ -33,14 +33,14 @@ def wait(lab: Lab, seconds: float) -> list[str]:
     ("voters", "learners", "prompt"),
     [("n1 n2 n3", "", ["n2"]), ("n1 n2 n3 n4 n5", "", ["n2", "n3"]), ("n1 n3", "n2", ["n3"]), ("n1", "n2", [])],
 )
-def test_only_the_quorum_is_asked_at_once(voters: str, learners: str, prompt: list[str]) -> None:
+def test_only_a_quorum_is_sent_entries_and_reads_immediately(voters: str, learners: str, prompt: list[str]) -> None:
     lab = leading(1, voters=voters, learners=learners)
     assert write(lab) == read(lab) == prompt
     lab.ack(*prompt)
-    assert set(lab.told.results) == {3, "read"}
+    assert set(lab.events.results) == {3, "read"}
 
 
-def test_the_others_get_one_message_when_the_batch_is_old() -> None:
+def test_deferred_followers_get_one_message_when_the_batch_times_out() -> None:
     lab = leading(1)
     for _ in range(5):
         lab.ack(*write(lab))
@@ -52,7 +52,7 @@ def test_the_others_get_one_message_when_the_batch_is_old() -> None:
     assert lab.last(Append, "n2").commit == 7
 
 
-def test_a_large_entry_and_one_after_a_pause_go_to_everybody() -> None:
+def test_a_large_entry_or_the_first_after_a_pause_goes_to_all_followers() -> None:
     lab = leading(1)
     assert write(lab, bytes(Flow().batch_bytes)) == ["n2", "n3"]
     lab.now += TIMING.batch_s
@@ -65,12 +65,12 @@ def test_a_late_follower_is_replaced(ask) -> None:
     assert ask(lab) == ["n2"]
     assert wait(lab, TIMING.late_s) == ["n3"]
     lab.ack("n3")
-    assert lab.told.results
+    assert lab.events.results
     lab.ack("n2")
     assert ask(lab) == ["n3"]
 
 
-def test_a_follower_that_refuses_entries_is_late_too() -> None:
+def test_a_follower_that_refuses_entries_counts_as_late() -> None:
     lab = leading(1)
     write(lab)
     lab.receive("n2", AppendReply(lab.node.term, False, 2, 0))
@@ -90,7 +90,7 @@ def test_a_confirmed_round_needs_no_further_message() -> None:
     assert lab.node.flush_in() == inf
 
 
-def test_a_follower_that_reads_gets_what_was_held_back() -> None:
+def test_a_read_index_request_flushes_the_followers_deferred_entries() -> None:
     lab = leading(1)
     lab.ack(*write(lab))
     lab.receive("n3", ReadIndex(lab.node.term, 7))
@@ -98,16 +98,16 @@ def test_a_follower_that_reads_gets_what_was_held_back() -> None:
     assert (lab.last(Append, "n3").prev_index, lab.last(Append, "n3").commit) == (3, 3)
 
 
-def test_the_next_leader_gets_what_was_held_back() -> None:
+def test_a_leadership_transfer_flushes_the_targets_deferred_entries() -> None:
     lab = leading(1)
     lab.ack(*write(lab))
     lab.node.transfer("n3", "transfer")
     assert [name for name, _ in lab.flush()] == ["n3"]
 
 
-def test_several_entries_are_in_flight_and_one_answer_commits_them() -> None:
+def test_one_acknowledgment_commits_several_entries_in_flight() -> None:
     lab = leading(1)
     assert [write(lab) for _ in range(4)] == [["n2"]] * 4
-    assert not lab.told.results
+    assert not lab.events.results
     lab.ack("n2")
-    assert list(lab.told.results) == [3, 4, 5, 6]
+    assert list(lab.events.results) == [3, 4, 5, 6]

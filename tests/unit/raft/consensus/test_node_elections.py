@@ -18,7 +18,7 @@ from tests.unit.raft.raft_log_harness import opened
 
 
 def saved(lab: Lab) -> tuple[int, str]:
-    """Term and vote as the disk has them."""
+    """Return the term and vote that are stored on the disk."""
     raft_log = opened(lab.disk.killed(), 0)
     state = raft_log.term, raft_log.voted_for
     raft_log.close()
@@ -40,7 +40,7 @@ def saved(lab: Lab) -> tuple[int, str]:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_5_1_whoever_sees_a_newer_term_takes_it_and_follows(role: int, message: Message) -> None:
+def test_5_1_a_node_that_sees_a_newer_term_adopts_it_and_becomes_a_follower(role: int, message: Message) -> None:
     lab = Lab(1, 1)
     if role == LEADER:
         lab.lead()
@@ -51,7 +51,7 @@ def test_5_1_whoever_sees_a_newer_term_takes_it_and_follows(role: int, message: 
     lab.receive("n3", message)
     assert (lab.node.role, lab.node.term) == (FOLLOWER, 7)
     assert saved(lab)[0] == 7
-    assert not lab.told.halts
+    assert not lab.events.halts
 
 
 def test_5_1_messages_of_an_old_term_change_nothing() -> None:
@@ -65,7 +65,7 @@ def test_5_1_messages_of_an_old_term_change_nothing() -> None:
     assert lab.node.commit_index == 0
 
 
-def test_a_term_that_no_cluster_can_have_reached_is_ignored() -> None:
+def test_an_implausibly_high_term_is_ignored() -> None:
     lab = Lab(1)
     assert lab.receive("n2", Append(TERM_LEAP_MAX + 2, 0, 0, 0, 0)) == []
     assert lab.node.term == 1
@@ -74,27 +74,27 @@ def test_a_term_that_no_cluster_can_have_reached_is_ignored() -> None:
 
 
 def test_two_leaders_in_one_term_stop_the_node() -> None:
-    """Election safety (figure 3): seeing it broken is the last moment to do no harm."""
+    """A node that sees election safety (Raft paper, figure 3) violated must halt before it does harm."""
     lab = following(1, term=3)
     lab.receive("n3", lab.heartbeat(3))
-    assert "two leaders" in str(lab.told.halts[0])
+    assert "two leaders" in str(lab.events.halts[0])
     assert lab.receive("n2", lab.heartbeat(3)) == []
 
 
 # -- votes (5.2, 5.4.1) ----------------------------------------------------------------------------------------------------
 
 
-def test_5_2_one_vote_per_term_also_after_a_restart() -> None:
+def test_5_2_a_node_votes_once_per_term_even_across_a_restart() -> None:
     lab = Lab(1, 1)
     assert lab.ask("n2", vote_request(lab, 2), VoteReply) == VoteReply(2, True)
     assert lab.ask("n3", vote_request(lab, 2), VoteReply) == VoteReply(2, False)
-    assert lab.ask("n2", vote_request(lab, 2), VoteReply) == VoteReply(2, True)  # its answer was lost
+    assert lab.ask("n2", vote_request(lab, 2), VoteReply) == VoteReply(2, True)  # a retry after a lost reply
     lab.power_loss()
     assert lab.ask("n3", vote_request(lab, 2), VoteReply) == VoteReply(2, False)
     assert lab.ask("n2", vote_request(lab, 2), VoteReply) == VoteReply(2, True)
 
 
-def test_5_2_a_candidate_has_its_own_vote_also_after_a_restart() -> None:
+def test_5_2_a_candidates_vote_for_itself_survives_a_restart() -> None:
     lab = Lab(1, 1)
     lab.pass_time(2.1)
     lab.receive("n2", PreVoteReply(2, True))
@@ -106,28 +106,28 @@ def test_5_2_a_candidate_has_its_own_vote_also_after_a_restart() -> None:
 
 def test_a_vote_is_on_the_disk_before_it_is_answered() -> None:
     lab = Lab(1, 1)
-    seen = []
+    sends = []
     send = lab._send
 
-    def watching(name: str, message: Message) -> bool:
-        seen.append((message, saved(lab)))
+    def recording_send(name: str, message: Message) -> bool:
+        sends.append((message, saved(lab)))
         return send(name, message)
 
-    lab.node.send = watching
+    lab.node.send = recording_send
     lab.receive("n2", vote_request(lab, 4))
-    assert seen == [(VoteReply(4, True), (4, "n2"))]
+    assert sends == [(VoteReply(4, True), (4, "n2"))]
 
 
 def test_a_vote_that_could_not_be_saved_is_not_answered() -> None:
     lab = Lab(1, 1)
     lab.disk.plan(1, Fault.SYNC_FAILS)
     assert lab.receive("n2", vote_request(lab, 4)) == []
-    assert len(lab.told.halts) == 1
+    assert len(lab.events.halts) == 1
     assert lab.receive("n2", vote_request(lab, 4)) == []
 
 
-def test_memory_knows_no_term_that_the_disk_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the next request of that term would find the vote in memory and be answered without any write."""
+def test_a_term_that_could_not_be_saved_is_not_adopted_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the next request of that term would find the vote in memory and be answered without any write."""
     lab = Lab(1, 1)
 
     def full(term: int, voted_for: str) -> None:
@@ -143,7 +143,7 @@ def test_memory_knows_no_term_that_the_disk_refused(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("mine", "last", "last_term", "granted"),
+    ("own_terms", "last", "last_term", "granted"),
     [
         ((1, 1), 2, 1, True),
         ((1, 1), 3, 1, True),
@@ -154,25 +154,25 @@ def test_memory_knows_no_term_that_the_disk_refused(monkeypatch: pytest.MonkeyPa
         ((), 0, 0, True),
     ],
 )
-def test_5_4_1_only_a_log_that_holds_as_much_gets_the_vote(
-    mine: tuple[int, ...], last: int, last_term: int, granted: bool
+def test_5_4_1_only_a_candidate_with_an_up_to_date_log_gets_the_vote(
+    own_terms: tuple[int, ...], last: int, last_term: int, granted: bool
 ) -> None:
-    lab = Lab(*mine)
-    asked = pre_vote_request(lab, 5, last=last, last_term=last_term)
-    assert lab.ask("n2", asked, PreVoteReply).granted is granted
-    assert lab.node.term == max(mine, default=0)
+    lab = Lab(*own_terms)
+    pre_vote = pre_vote_request(lab, 5, last=last, last_term=last_term)
+    assert lab.ask("n2", pre_vote, PreVoteReply).granted is granted
+    assert lab.node.term == max(own_terms, default=0)
     assert lab.ask("n2", vote_request(lab, 5, last=last, last_term=last_term), VoteReply) == VoteReply(5, granted)
     assert lab.node.voted_for == ("n2" if granted else "")
 
 
-def test_who_refuses_a_vote_in_a_new_term_can_still_give_it_to_another() -> None:
+def test_a_node_that_refused_one_candidate_can_vote_for_another_in_that_term() -> None:
     lab = Lab(1, 2)
     assert not lab.ask("n2", vote_request(lab, 5, last=1), VoteReply).granted
     assert lab.ask("n3", vote_request(lab, 5), VoteReply).granted
 
 
-def test_whom_a_node_follows_has_its_vote() -> None:
-    """So that a new disk under this name, in a term in which the old one voted, cannot elect another leader."""
+def test_following_a_leader_records_a_vote_for_it() -> None:
+    """Otherwise a node with a new disk could help elect a second leader in a term in which its old disk has voted."""
     lab = Lab()
     lab.follow("n2", 3)
     assert saved(lab) == (3, "n2")
@@ -180,18 +180,18 @@ def test_whom_a_node_follows_has_its_vote() -> None:
     assert not lab.ask("n3", vote_request(lab, 3), VoteReply).granted
 
 
-def test_5_2_no_majority_no_leader() -> None:
+def test_5_2_an_election_needs_a_majority_of_distinct_voters() -> None:
     lab = Lab(1, voters="n1 n2 n3 n4 n5")
     lab.pass_time(2.1)
     lab.receive("n2", PreVoteReply(2, True))
     assert lab.node.role == FOLLOWER
-    lab.receive("n2", PreVoteReply(2, True))  # a doubled message is one vote (hazard: upstream counts messages)
+    lab.receive("n2", PreVoteReply(2, True))  # a duplicate counts once (pysyncobj counts messages instead)
     assert lab.node.role == FOLLOWER
     lab.receive("n3", PreVoteReply(2, True))
     assert lab.node.role == CANDIDATE
     lab.receive("n2", VoteReply(2, True))
     lab.receive("n2", VoteReply(2, True))
-    lab.receive("n9", VoteReply(2, True))  # a stranger
+    lab.receive("n9", VoteReply(2, True))  # not a member
     assert lab.node.role == CANDIDATE
     lab.receive("n3", VoteReply(2, True))
     assert lab.node.role == LEADER
@@ -208,7 +208,7 @@ def test_5_2_a_vote_for_an_earlier_term_does_not_count() -> None:
     assert lab.node.role == CANDIDATE
 
 
-def test_learners_votes_do_not_count_and_learners_never_ask() -> None:
+def test_learners_votes_do_not_count_and_learners_never_campaign() -> None:
     lab = Lab(1, voters="n1 n2 n3", learners="n4 n5")
     lab.pass_time(2.1)
     assert {name for name, _ in lab.sent} == {"n2", "n3"}
@@ -217,10 +217,10 @@ def test_learners_votes_do_not_count_and_learners_never_ask() -> None:
     assert lab.node.role == FOLLOWER
     learner = Lab(1, voters="n2 n3", learners="n1")
     assert learner.pass_time(5) == []
-    assert learner.ask("n2", vote_request(learner, 2), VoteReply).granted  # it may be a voter in a log that it does not have
+    assert learner.ask("n2", vote_request(learner, 2), VoteReply).granted  # an entry that it lacks may have promoted it
 
 
-def test_alone_a_node_leads_at_once() -> None:
+def test_a_sole_voter_becomes_the_leader_immediately() -> None:
     lab = Lab(1, 1, voters="n1")
     lab.node.tick()
     lab.flush()
@@ -228,17 +228,17 @@ def test_alone_a_node_leads_at_once() -> None:
     assert saved(lab) == (2, "n1")
 
 
-def test_5_4_2_a_new_leader_begins_with_an_entry_of_its_term_and_tells_everybody_at_once() -> None:
+def test_5_4_2_a_new_leader_immediately_replicates_a_noop_of_its_term() -> None:
     lab = Lab(1, 1)
     term = lab.elect()
     (noop,) = lab.raft_log.entries(3, 100)
     assert (noop.kind, noop.term) == (NOOP, term)
     for name in ("n2", "n3"):
         assert lab.last(Append, name).entries == (noop,)
-    assert lab.told.roles[-1] == ("leader", "n1", term)
+    assert lab.events.roles[-1] == ("leader", "n1", term)
 
 
-def test_a_candidate_that_hears_of_a_leader_of_its_term_follows() -> None:
+def test_a_candidate_steps_down_for_a_leader_of_the_same_term() -> None:
     lab = Lab(1)
     lab.pass_time(2.1)
     lab.receive("n2", PreVoteReply(2, True))
@@ -249,37 +249,39 @@ def test_a_candidate_that_hears_of_a_leader_of_its_term_follows() -> None:
     assert lab.node.role == FOLLOWER
 
 
-def test_5_2_elections_are_spread_over_the_timeouts() -> None:
-    at = []
+def test_5_2_election_timeouts_are_randomized() -> None:
+    times_s = []
     for seed in range(20):
         lab = Lab(1, seed=seed)
         start = lab.now
-        lab.pass_time(2.1, lambda lab=lab, start=start: at.append(lab.now - start) if lab.sent and not at_once(lab) else None)
-    firsts = sorted({round(each, 2) for each in at})
+        lab.pass_time(
+            2.1, lambda lab=lab, start=start: times_s.append(lab.now - start) if lab.sent and not has_retried(lab) else None
+        )
+    firsts = sorted({round(time_s, 2) for time_s in times_s})
     assert firsts[0] >= TIMING.election_min_s
     assert len(firsts) > 10
 
 
-def at_once(lab: Lab) -> bool:
+def has_retried(lab: Lab) -> bool:
     return len(lab.all(PreVote)) > 2
 
 
 # -- PreVote, stickiness (thesis 9.6, 4.2.3) -------------------------------------------------------------------------------
 
 
-def test_9_6_asking_changes_no_term_on_either_side() -> None:
+def test_9_6_a_pre_vote_changes_no_term_on_either_side() -> None:
     lab = Lab(1, 1)
     lab.pass_time(2.1)
     assert lab.last(PreVote) == PreVote(2, 2, 1)
     assert saved(lab) == (1, "")
     other = Lab(1, 1)
     assert other.ask("n2", PreVote(2, 2, 1), PreVoteReply) == PreVoteReply(2, True)
-    assert other.ask("n3", PreVote(2, 2, 1), PreVoteReply) == PreVoteReply(2, True)  # no promise
+    assert other.ask("n3", PreVote(2, 2, 1), PreVoteReply) == PreVoteReply(2, True)  # a pre-vote is not binding
     assert saved(other) == (1, "")
 
 
-def test_9_6_a_node_that_hears_a_leader_would_not_vote_for_another() -> None:
-    """E20: a node that comes back deposes nobody."""
+def test_9_6_a_follower_with_a_live_leader_refuses_pre_votes() -> None:
+    """Hazard E20: a node that rejoins must not depose the leader."""
     lab = following(1, 1)
     assert lab.ask("n3", pre_vote_request(lab, 2), PreVoteReply) == PreVoteReply(1, False)
     lab.pass_time(TIMING.election_min_s - 0.1)
@@ -288,14 +290,14 @@ def test_9_6_a_node_that_hears_a_leader_would_not_vote_for_another() -> None:
     assert lab.ask("n3", pre_vote_request(lab, 2), PreVoteReply).granted
 
 
-def test_9_6_a_leader_would_not_vote_for_another() -> None:
+def test_9_6_a_leader_refuses_pre_votes_and_ignores_vote_requests() -> None:
     lab = leading(1, 1)
     assert not lab.ask("n3", pre_vote_request(lab, 9), PreVoteReply).granted
     assert lab.receive("n3", vote_request(lab, 9)) == []
     assert lab.node.role == LEADER
 
 
-def test_9_6_who_is_behind_in_terms_learns_that_and_asks_again() -> None:
+def test_9_6_a_refused_pre_vote_updates_a_stale_term_for_the_next_attempt() -> None:
     lab = Lab(1, 1)
     lab.pass_time(2.1)
     lab.receive("n2", PreVoteReply(6, False))
@@ -304,7 +306,7 @@ def test_9_6_who_is_behind_in_terms_learns_that_and_asks_again() -> None:
     assert lab.last(PreVote).term == 7
 
 
-def test_9_6_answers_to_an_older_question_do_not_count() -> None:
+def test_9_6_replies_to_an_abandoned_pre_vote_are_ignored() -> None:
     lab = Lab(1, 1)
     lab.pass_time(2.1)
     lab.follow("n2", 1)
@@ -312,14 +314,14 @@ def test_9_6_answers_to_an_older_question_do_not_count() -> None:
     assert (lab.node.term, lab.node.role) == (1, FOLLOWER)
 
 
-def test_4_2_3_a_vote_request_that_nobody_asked_for_is_not_even_answered() -> None:
+def test_4_2_3_with_a_live_leader_only_a_transfers_vote_request_is_answered() -> None:
     lab = following(1, 1)
     assert lab.receive("n3", vote_request(lab, 9)) == []
     assert saved(lab) == (1, "n2")
     assert lab.ask("n3", vote_request(lab, 9, transfer=True), VoteReply).granted
 
 
-def test_a_broken_connection_to_the_leader_is_a_hint() -> None:
+def test_a_broken_connection_to_the_leader_triggers_an_early_pre_vote() -> None:
     lab = following(1, 1)
     lab.node.disconnected("n3")
     lab.pass_time(0.3)
@@ -329,7 +331,7 @@ def test_a_broken_connection_to_the_leader_is_a_hint() -> None:
     lab.pass_time(0.3)
     assert lab.last(PreVote, "n3").term == 2
     assert lab.node.term == 1
-    lab.follow("n2", 1)  # it was only the connection
+    lab.follow("n2", 1)  # the leader is alive, and only the connection broke
     lab.pass_time(0.9)
     assert lab.node.term == 1
 
@@ -344,9 +346,9 @@ def test_6_2_a_leader_that_reaches_no_majority_stops_leading() -> None:
     assert lab.node.role == LEADER
     lab.pass_time(0.2)
     assert (lab.node.role, lab.node.leader) == (FOLLOWER, None)
-    assert isinstance(lab.told.results["token"], OutcomeUnknown)
+    assert isinstance(lab.events.results["token"], OutcomeUnknown)
     lab.node.propose(b"y", "later")
-    assert isinstance(lab.told.results["later"], NotLeader)
+    assert isinstance(lab.events.results["later"], NotLeader)
 
 
 def test_a_node_that_is_about_to_stop_does_not_become_the_leader() -> None:
@@ -364,19 +366,19 @@ def test_a_node_that_is_about_to_stop_does_not_become_the_leader() -> None:
 
 
 @pytest.mark.parametrize("answering", [("n2", "n3"), ("n4", "n5")])
-def test_6_2_a_majority_that_answers_is_enough(answering: tuple[str, ...]) -> None:
+def test_6_2_a_leader_keeps_leading_while_any_majority_answers(answering: tuple[str, ...]) -> None:
     lab = leading(1, voters="n1 n2 n3 n4 n5")
     lab.pass_time(6, lambda: lab.ack(*answering))
     assert lab.node.role == LEADER
 
 
-def test_6_2_learners_are_no_quorum() -> None:
+def test_6_2_learners_do_not_count_toward_check_quorum() -> None:
     lab = leading(1, learners="n4 n5")
     lab.pass_time(2.2, lambda: lab.ack("n4", "n5"))
     assert lab.node.role == FOLLOWER
 
 
-def test_own_stalls_count_against_nobody() -> None:
+def test_a_leaders_own_stall_does_not_count_as_silence_of_its_followers() -> None:
     lab = leading(1)
     lab.now += 30
     lab.node.tick()
@@ -386,7 +388,7 @@ def test_own_stalls_count_against_nobody() -> None:
 
 
 @pytest.mark.parametrize("jump", [3600.0, -3600.0])
-def test_a_clock_that_jumps_does_no_harm(jump: float) -> None:
+def test_a_clock_jump_neither_triggers_nor_prevents_an_election(jump: float) -> None:
     lab = following(1, 1)
     lab.now += jump
     lab.pass_time(0.1)
@@ -400,7 +402,7 @@ def test_a_clock_that_jumps_does_no_harm(jump: float) -> None:
 # -- handing leadership over (thesis 3.10) ---------------------------------------------------------------------------------
 
 
-def test_3_10_a_transfer_waits_until_the_other_has_everything() -> None:
+def test_3_10_a_transfer_waits_until_the_target_has_the_whole_log() -> None:
     lab = Lab(1)
     term = lab.lead()
     lab.node.propose(b"x", "write")
@@ -409,17 +411,17 @@ def test_3_10_a_transfer_waits_until_the_other_has_everything() -> None:
     lab.flush()
     assert lab.all(TimeoutNow) == []
     lab.node.propose(b"y", "meanwhile")
-    assert isinstance(lab.told.results["meanwhile"], NotLeader)
+    assert isinstance(lab.events.results["meanwhile"], NotLeader)
     lab.ack("n2")
     assert lab.last(TimeoutNow, "n2") == TimeoutNow(term)
-    assert lab.told.answers["write"] == 1  # it was committed and handed over first: nobody is left in doubt
+    assert lab.events.answers["write"] == 1  # the write was committed and answered before the transfer
     lab.receive("n2", Vote(term + 1, 3, term, True))
     lab.follow("n2", term + 1)
-    assert lab.told.results["transfer"] == "n2"
+    assert lab.events.results["transfer"] == "n2"
 
 
-def test_3_10_a_transfer_waits_for_a_state_that_is_far_behind() -> None:
-    """It would lead, and serve nobody until it has applied the rest."""
+def test_3_10_a_transfer_waits_while_the_target_lags_in_applying() -> None:
+    """Otherwise the target would lead, but serve no requests until it has applied the rest."""
     lab = Lab(1)
     term = lab.lead()
     for number in range(100):
@@ -434,7 +436,7 @@ def test_3_10_a_transfer_waits_for_a_state_that_is_far_behind() -> None:
     assert lab.last(TimeoutNow, "n2") == TimeoutNow(term)
 
 
-def test_3_10_without_a_name_a_state_that_is_far_behind_is_passed_by() -> None:
+def test_3_10_an_untargeted_transfer_skips_a_follower_that_lags_in_applying() -> None:
     lab = Lab(1)
     term = lab.lead()
     for number in range(100):
@@ -448,8 +450,8 @@ def test_3_10_without_a_name_a_state_that_is_far_behind_is_passed_by() -> None:
     assert [name for name, message in lab.sent if isinstance(message, TimeoutNow)] == ["n3"]
 
 
-def test_3_10_nobody_is_told_to_take_over_while_a_proposal_here_has_no_answer() -> None:
-    """Five nodes: that the other has everything does not mean that it is committed. Its proposer would get OutcomeUnknown."""
+def test_3_10_a_transfer_waits_until_pending_proposals_are_answered() -> None:
+    """With five nodes, an entry that the target has may still be uncommitted. Its proposer would get OutcomeUnknown."""
     lab = leading(1, voters="n1 n2 n3 n4 n5")
     lab.node.propose(b"x", "write")
     lab.flush()
@@ -458,34 +460,34 @@ def test_3_10_nobody_is_told_to_take_over_while_a_proposal_here_has_no_answer() 
     assert lab.all(TimeoutNow) == []
     lab.ack("n3")
     assert len(lab.all(TimeoutNow, "n2")) == 1
-    assert lab.told.answers["write"] == 1
+    assert lab.events.answers["write"] == 1
 
 
-def test_3_10_a_transfer_that_does_not_come_about_is_given_up() -> None:
+def test_3_10_a_transfer_times_out_and_proposals_resume() -> None:
     lab = leading(1)
     lab.node.transfer("n2", "transfer")
     lab.pass_time(0.9, lambda: lab.ack("n2", "n3"))
-    assert "transfer" not in lab.told.results
+    assert "transfer" not in lab.events.results
     lab.pass_time(0.2, lambda: lab.ack("n2", "n3"))
-    assert isinstance(lab.told.results["transfer"], Refused)
+    assert isinstance(lab.events.results["transfer"], Refused)
     lab.node.propose(b"x", "write")
     lab.flush()
     lab.ack("n2")
-    assert lab.told.answers["write"] == 1
-    assert lab.told.answers["transfer"] == 1
+    assert lab.events.answers["write"] == 1
+    assert lab.events.answers["transfer"] == 1
 
 
-def test_3_10_a_transfer_without_a_token_is_given_up_too() -> None:
+def test_3_10_a_transfer_without_a_token_also_times_out() -> None:
     lab = leading(1)
     lab.node.transfer("n2", None)
     lab.pass_time(1.1, lambda: lab.ack("n2", "n3"))
     lab.node.propose(b"x", "write")
     lab.flush()
     lab.ack("n2")
-    assert isinstance(lab.told.results["write"], LogEntry)
+    assert isinstance(lab.events.results["write"], LogEntry)
 
 
-def test_3_10_a_transfer_has_failed_when_this_node_is_elected_again() -> None:
+def test_3_10_a_transfer_fails_if_the_old_leader_is_reelected() -> None:
     lab = Lab(1)
     term = lab.lead()
     lab.node.transfer("n2", "transfer")
@@ -493,9 +495,9 @@ def test_3_10_a_transfer_has_failed_when_this_node_is_elected_again() -> None:
     assert lab.node.role == FOLLOWER
     lab.node._election_at = lab.now
     lab.elect()
-    assert isinstance(lab.told.results["transfer"], Refused)
+    assert isinstance(lab.events.results["transfer"], Refused)
     lab.node.propose(b"x", "write")
-    assert "write" not in lab.told.results
+    assert "write" not in lab.events.results
 
 
 @pytest.mark.parametrize("name", ["n1", "n4", "n5", "n9"])
@@ -503,10 +505,10 @@ def test_3_10_only_a_voter_that_is_reachable_can_take_over(name: str) -> None:
     lab = leading(1, voters="n1 n2 n3 n5", learners="n4")
     lab.node.disconnected("n5")
     lab.node.transfer(name, "transfer")
-    assert isinstance(lab.told.results["transfer"], Refused)
+    assert isinstance(lab.events.results["transfer"], Refused)
 
 
-def test_3_10_without_a_name_whose_log_is_longest_takes_over() -> None:
+def test_3_10_an_untargeted_transfer_picks_the_follower_with_the_longest_log() -> None:
     lab = leading(1)
     lab.node.propose(b"x", "write")
     lab.flush()
@@ -516,9 +518,9 @@ def test_3_10_without_a_name_whose_log_is_longest_takes_over() -> None:
     assert [name for name, message in lab.sent if isinstance(message, TimeoutNow)] == ["n3"]
 
 
-def test_3_10_who_is_told_to_take_over_asks_for_votes_at_once() -> None:
+def test_3_10_timeout_now_from_the_leader_makes_a_voter_campaign_immediately() -> None:
     lab = following(1, 1)
-    lab.receive("n3", TimeoutNow(1))  # no leader
+    lab.receive("n3", TimeoutNow(1))  # n3 is not the leader
     assert lab.node.role == FOLLOWER
     lab.receive("n2", TimeoutNow(1))
     assert lab.node.role == CANDIDATE
@@ -531,8 +533,8 @@ def test_3_10_who_is_told_to_take_over_asks_for_votes_at_once() -> None:
 # -- the log that a candidate claims ---------------------------------------------------------------------------------------
 
 
-def test_a_candidate_whose_disk_takes_entries_back_stands_down() -> None:
-    """It has told voters how long its log is. Elected on that, it would overwrite what they hold committed."""
+def test_a_candidate_whose_log_is_rolled_back_by_a_full_disk_steps_down() -> None:
+    """Its vote requests claimed a longer log. If it were elected on that claim, it could overwrite committed entries."""
     lab = following(1, 1)
     lab.disk.plan(1 + _changes_of_an_election(), Fault.NO_SPACE)
     lab.receive("n2", lab.append(2, 1), flush=False)
@@ -540,25 +542,25 @@ def test_a_candidate_whose_disk_takes_entries_back_stands_down() -> None:
     assert lab.last(Vote, "n3") == Vote(2, 3, 1, transfer=True)
     lab.flush()
     assert lab.raft_log.last_index == 2
-    assert not lab.told.halts
+    assert not lab.events.halts
     lab.receive("n2", VoteReply(2, True))
     lab.receive("n3", VoteReply(2, True))
     assert lab.node.role == FOLLOWER
 
 
 def _changes_of_an_election() -> int:
-    """Changes to the disk that saving a term takes."""
+    """Return the number of disk changes that saving a new term takes."""
     for changes in range(1, 20):
         probe = following(1, 1)
         probe.disk.plan(changes, Fault.SYNC_FAILS)
         probe.receive("n2", TimeoutNow(1), flush=False)
-        if not probe.told.halts:
+        if not probe.events.halts:
             return changes - 1
     raise AssertionError
 
 
-def test_a_new_leader_has_no_vote_to_spare_and_no_old_answers() -> None:
-    """What came for an earlier leadership finds nothing."""
+def test_a_reelected_leader_starts_without_old_tokens_or_progress() -> None:
+    """Replies from its earlier term as leader have no effect."""
     lab = Lab(1)
     term = lab.lead()
     lab.receive("n2", replace(lab.heartbeat(term + 1), prev_index=0, prev_term=0))

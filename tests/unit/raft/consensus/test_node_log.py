@@ -25,29 +25,29 @@ def log_of(lab: Lab) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize(
-    ("mine", "message", "answer", "terms"),
+    ("own_terms", "message", "answer", "terms"),
     [
         # entries that continue the log, or overlap it
         ((1, 1), Append(2, 2, 1, 0, 0, (item(3, 2),)), (True, 3), [1, 1, 2]),
         ((1, 1), Append(2, 1, 1, 0, 0, (item(2, 1), item(3, 2))), (True, 3), [1, 1, 2]),
         ((), Append(1, 0, 0, 0, 0, (item(1, 1),)), (True, 1), [1]),
-        # a heartbeat acknowledges what it was checked against, and no more
+        # a heartbeat is acknowledged only up to its previous index
         ((1, 1, 1), Append(2, 2, 1, 0, 0), (True, 2), [1, 1, 1]),
-        # nothing at prev
+        # no entry at the previous index
         ((1, 1), Append(2, 5, 2, 0, 0, (item(6, 2),)), (False, 2), [1, 1]),
-        # another term at prev: back over the whole run of it
+        # a different term at the previous index: the hint skips all entries of that term
         ((1, 2, 2, 2), Append(4, 4, 3, 0, 0, (item(5, 4),)), (False, 1), [1, 2, 2, 2]),
-        # a conflict after prev: what conflicts goes, and all that follows it
+        # a conflict after the previous index: the log is truncated at the conflicting entry
         ((1, 1, 2, 2), Append(3, 2, 1, 0, 0, (item(3, 3),)), (True, 3), [1, 1, 3]),
         ((1, 1, 2, 2), Append(3, 1, 1, 0, 0, (item(2, 1), item(3, 3), item(4, 3))), (True, 4), [1, 1, 3, 3]),
-        # figure 7 (f): eleven entries of two terms that nobody else has
+        # after figure 7 (f): entries of two terms that no other node has
         ((1, 1, 1, 2, 2, 2, 3, 3, 3), Append(8, 3, 1, 0, 0, (item(4, 4), item(5, 4))), (True, 5), [1, 1, 1, 4, 4]),
     ],
 )
-def test_5_3_the_log_becomes_the_leaders(
-    mine: tuple[int, ...], message: Append, answer: tuple[bool, int], terms: list[int]
+def test_5_3_append_makes_the_followers_log_match_the_leaders(
+    own_terms: tuple[int, ...], message: Append, answer: tuple[bool, int], terms: list[int]
 ) -> None:
-    lab = Lab(*mine)
+    lab = Lab(*own_terms)
     reply = lab.ask("n2", message, AppendReply)
     assert (reply.term, reply.success, reply.match) == (message.term, *answer)
     assert lab.terms == terms
@@ -55,15 +55,15 @@ def test_5_3_the_log_becomes_the_leaders(
     assert lab.terms == terms  # durable when it was answered
 
 
-def test_e3_what_matches_stays_although_an_older_message_comes_again() -> None:
-    """Upstream cuts everything after prev; entries that were acknowledged go with it."""
+def test_e3_a_repeated_append_does_not_truncate_matching_entries() -> None:
+    """pysyncobj truncates everything after the previous index, including acknowledged entries."""
     lab = Lab(1)
     first = lab.append(1, 1, 1)
     assert lab.ask("n2", first, AppendReply).match == 3
     assert lab.ask("n2", lab.append(3, 1, 1), AppendReply).match == 5
     assert lab.ask("n2", first, AppendReply) == AppendReply(1, True, 3, 0)
     assert lab.terms == [1] * 5
-    for size in range(5):  # any part of it, in any order
+    for size in range(5):  # resend every suffix of the log
         assert lab.ask("n2", lab.append(size, *[1] * (5 - size)), AppendReply).match == 5
     assert lab.terms == [1] * 5
 
@@ -71,21 +71,24 @@ def test_e3_what_matches_stays_although_an_older_message_comes_again() -> None:
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> None:
-    """Figure 7: whatever is missing or too much. The leader goes by the answers alone."""
+    """Figure 7: followers may have missing or extra entries. The leader relies only on their replies."""
     for seed in budget.seeds():
         rng = random.Random(seed)
         common = sorted(rng.choices(range(1, 4), k=rng.randrange(6)))
-        mine = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(6)))]
-        theirs = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(1, 8))), 8]
-        if any(mine[at] == theirs[at] for at in range(len(common), min(len(mine), len(theirs)))):
-            mine = common  # in Raft, logs with equal terms at an index are equal up to that index
-        lab = Lab(*mine)
-        log = [item(index, term) for index, term in enumerate(theirs, 1)]
+        follower_terms = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(6)))]
+        leader_terms = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(1, 8))), 8]
+        if any(
+            follower_terms[position] == leader_terms[position]
+            for position in range(len(common), min(len(follower_terms), len(leader_terms)))
+        ):
+            follower_terms = common  # in Raft, logs with equal terms at an index are equal up to that index
+        lab = Lab(*follower_terms)
+        log = [item(index, term) for index, term in enumerate(leader_terms, 1)]
         prev, rounds = len(log), 0
         while True:
             rounds += 1
             part = tuple(log[prev : prev + rng.randrange(1, 4)])
-            reply = lab.ask("n2", Append(8, prev, theirs[prev - 1] if prev else 0, 0, 0, part), AppendReply)
+            reply = lab.ask("n2", Append(8, prev, leader_terms[prev - 1] if prev else 0, 0, 0, part), AppendReply)
             if not reply.success:
                 assert reply.match < prev
                 prev = reply.match
@@ -94,7 +97,7 @@ def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> 
             else:
                 prev = reply.match
         assert log_of(lab) == [(entry.index, entry.term) for entry in log]
-        assert rounds <= len({*mine}) + len(log) + 2
+        assert rounds <= len({*follower_terms}) + len(log) + 2
 
 
 def test_an_entry_is_durable_before_it_is_acknowledged() -> None:
@@ -107,7 +110,7 @@ def test_an_entry_is_durable_before_it_is_acknowledged() -> None:
     assert lab.last(AppendReply, "n2").match == 3
 
 
-def test_messages_of_a_batch_share_a_write_and_an_answer() -> None:
+def test_a_batch_of_appends_shares_one_write_and_one_reply() -> None:
     lab = following(1)
     writes = len(lab.disk.writes)
     for prev in range(1, 6):
@@ -117,7 +120,7 @@ def test_messages_of_a_batch_share_a_write_and_an_answer() -> None:
     assert [reply.match for reply in lab.all(AppendReply)] == [6]
 
 
-def test_an_answer_to_one_leader_is_not_given_to_the_next() -> None:
+def test_a_pending_reply_to_a_deposed_leader_is_dropped() -> None:
     lab = following(1)
     lab.receive("n2", lab.append(1, 1, 1), flush=False)
     lab.receive("n3", Append(5, 1, 1, 0, 0, (item(2, 4),)), flush=False)
@@ -131,24 +134,24 @@ def test_an_answer_to_one_leader_is_not_given_to_the_next() -> None:
 
 
 @pytest.mark.parametrize(("commit", "expected"), [(0, 0), (1, 1), (2, 2), (3, 3), (9, 3)])
-def test_5_3_a_follower_commits_no_further_than_it_was_checked(commit: int, expected: int) -> None:
-    """A heartbeat says that 3 is committed; entries 4 and 5 here may be another leader's."""
+def test_5_3_a_follower_commits_only_entries_known_to_match_the_leader(commit: int, expected: int) -> None:
+    """The heartbeat verifies the log up to entry 3. Entries 4 and 5 may come from another leader."""
     lab = Lab(1, 1, 1, 1, 1)
     lab.receive("n2", Append(2, 3, 1, commit, 0))
     assert lab.node.commit_index == expected
-    assert lab.told.indexes == list(range(1, expected + 1))
+    assert lab.events.indexes == list(range(1, expected + 1))
 
 
-def test_a_follower_hands_nothing_over_that_is_not_durable_here() -> None:
+def test_a_follower_applies_only_entries_that_are_durable_locally() -> None:
     lab = following(1)
     lab.receive("n2", lab.append(1, 1, commit=2), flush=False)
-    assert lab.told.indexes == []
+    assert lab.events.indexes == []
     lab.disk.plan(1, Fault.NO_SPACE)
     lab.flush()
     assert lab.node.commit_index == 1
-    assert lab.told.indexes == [1]
+    assert lab.events.indexes == [1]
     lab.receive("n2", lab.append(1, 1, commit=2))
-    assert lab.told.indexes == [1, 2]
+    assert lab.events.indexes == [1, 2]
 
 
 def test_the_commit_index_never_goes_back() -> None:
@@ -160,31 +163,31 @@ def test_the_commit_index_never_goes_back() -> None:
 
 
 @pytest.mark.parametrize("handed_over", [True, False])
-def test_who_contradicts_what_is_committed_stops_the_node(handed_over: bool) -> None:
+def test_an_append_that_conflicts_with_a_committed_entry_halts_the_node(handed_over: bool) -> None:
     lab = Lab(1, 1, 1)
     if handed_over:
         lab.follow("n2", 1, commit=2)
         lab.receive("n3", Append(5, 1, 1, 0, 0, (item(2, 4),)))
-    else:  # in one batch: what is committed is known but not handed over yet
+    else:  # in one batch, so the entry is committed but not yet handed to the state machine
         lab.receive("n2", lab.heartbeat(1, 2), flush=False)
         lab.receive("n3", Append(5, 1, 1, 0, 0, (item(2, 4),)), flush=False)
         lab.flush()
-    (error,) = lab.told.halts
+    (error,) = lab.events.halts
     assert isinstance(error, LogCorrupt)
     assert "another entry 2" in str(error)
     assert lab.terms == [1, 1, 1]
     assert lab.receive("n3", lab.heartbeat(5)) == []
 
 
-def test_who_contradicts_the_entry_before_the_log_stops_the_node() -> None:
+def test_an_append_that_conflicts_with_the_logs_base_halts_the_node() -> None:
     lab = Lab(3, base=(10, 2))
     lab.receive("n2", Append(4, 9, 2, 0, 0, (item(10, 4), item(11, 4))))
-    assert isinstance(lab.told.halts[0], LogCorrupt)
+    assert isinstance(lab.events.halts[0], LogCorrupt)
     assert lab.terms == [3]
 
 
-def test_entries_before_the_log_are_taken_for_granted() -> None:
-    """They are committed and in the state: any leader has the same."""
+def test_entries_before_the_logs_base_are_assumed_to_match() -> None:
+    """These entries are committed and applied, so every leader has the same ones."""
     lab = Lab(3, base=(10, 2))
     assert lab.ask(
         "n2", Append(4, 7, 2, 0, 0, (item(8, 2), item(9, 2), item(10, 2), item(11, 3), item(12, 4))), AppendReply
@@ -197,17 +200,17 @@ def test_entries_before_the_log_are_taken_for_granted() -> None:
 # -- a follower's full disk --------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_with_a_full_disk_acknowledges_what_it_had() -> None:
+def test_a_follower_with_a_full_disk_refuses_new_entries_and_keeps_running() -> None:
     lab = following(1, 1)
     lab.disk.plan(1, Fault.NO_SPACE)
     assert lab.ask("n2", lab.append(2, 1, 1), AppendReply) == AppendReply(1, False, 2, 0)
     assert lab.terms == [1, 1]
     assert lab.node.role == FOLLOWER
-    assert not lab.told.halts
+    assert not lab.events.halts
     assert lab.ask("n2", lab.append(2, 1, 1), AppendReply) == AppendReply(1, True, 4, 0)
 
 
-def test_a_follower_without_space_to_cut_stays_as_it_is() -> None:
+def test_a_follower_without_space_to_truncate_keeps_its_log() -> None:
     lab = following(1, 2, 2)
     lab.receive("n3", Append(5, 1, 1, 0, 0))
     lab.disk.plan(1, Fault.NO_SPACE)
@@ -217,30 +220,30 @@ def test_a_follower_without_space_to_cut_stays_as_it_is() -> None:
     assert lab.terms == [1, 5]
 
 
-def test_a_failed_write_stops_the_node_and_nothing_is_answered() -> None:
+def test_a_failed_write_halts_a_follower_without_an_acknowledgment() -> None:
     lab = following(1)
     lab.disk.plan(1, Fault.SYNC_FAILS)
     assert lab.receive("n2", lab.append(1, 1)) == []
-    assert len(lab.told.halts) == 1
+    assert len(lab.events.halts) == 1
     lab.node.propose(b"x", "late")
     lab.node.read("read")
     lab.node.transfer("n2", "transfer")
     lab.node.change(lambda now: now, "change")
-    assert all(lab.told.results[token] is lab.node.stopped for token in ("late", "read", "transfer", "change"))
+    assert all(lab.events.results[token] is lab.node.stopped for token in ("late", "read", "transfer", "change"))
     assert lab.node.tick() > 1000
 
 
-def test_what_cannot_follow_the_log_stops_the_node() -> None:
-    """The transport lets no such message pass; if one came, the leader's log would break Raft's rules."""
+def test_an_entry_with_a_term_above_the_leaders_halts_the_node() -> None:
+    """The transport rejects such messages. If one did arrive, the leader's log would violate Raft's rules."""
     lab = Lab(1, 1)
     lab.receive("n2", Append(2, 2, 1, 0, 0, (item(3, 9),)))
-    assert len(lab.told.halts) == 1
+    assert len(lab.events.halts) == 1
 
 
 # -- a leader's log ----------------------------------------------------------------------------------------------------------
 
 
-def test_5_3_entries_go_to_everybody_and_are_committed_by_a_majority() -> None:
+def test_5_3_entries_go_to_all_followers_and_are_committed_by_a_majority() -> None:
     lab = Lab(1, voters="n1 n2 n3 n4 n5", flow=UNBATCHED)
     term = lab.lead()
     lab.node.propose(b"x", "token")
@@ -250,31 +253,31 @@ def test_5_3_entries_go_to_everybody_and_are_committed_by_a_majority() -> None:
     lab.ack("n2")
     assert lab.node.commit_index == 2
     lab.ack("n2")
-    assert lab.node.commit_index == 2  # one node, however often it says so
+    assert lab.node.commit_index == 2  # repeated acknowledgments from one node count once
     lab.ack("n5")
     assert lab.node.commit_index == 3
-    assert lab.told.results["token"] == LogEntry(3, term, b"x", DATA)
-    assert lab.told.indexes == [1, 2, 3]
+    assert lab.events.results["token"] == LogEntry(3, term, b"x", DATA)
+    assert lab.events.indexes == [1, 2, 3]
 
 
-def test_a_leader_sends_before_it_writes_and_counts_itself_after() -> None:
+def test_a_leader_sends_entries_before_it_syncs_them() -> None:
     lab = leading(1, flow=UNBATCHED)
-    seen = []
+    durable_at_send = []
     send = lab._send
 
-    def watching(name: str, message: Message) -> bool:
-        seen.append(lab.raft_log.durable_index)
+    def recording_send(name: str, message: Message) -> bool:
+        durable_at_send.append(lab.raft_log.durable_index)
         return send(name, message)
 
-    lab.node.send = watching
+    lab.node.send = recording_send
     lab.node.propose(b"x", "token")
     lab.flush()
-    assert seen == [2, 2]
+    assert durable_at_send == [2, 2]
     assert lab.raft_log.durable_index == 3
 
 
 def test_followers_learn_of_a_commit_with_the_next_entries() -> None:
-    """Acknowledgements and proposals that come together: the entries that go out say what the acknowledgements committed."""
+    """If acknowledgments and proposals share a flush, the new entries carry the updated commit index."""
     lab = Lab(1, flow=UNBATCHED)
     term = lab.lead()
     lab.node.propose(b"x", "token")
@@ -301,35 +304,35 @@ def test_figure_8_entries_of_earlier_terms_are_committed_with_one_of_this_term()
     term = lab.elect()
     lab.ack("n2", match=3)
     lab.ack("n3", match=3)
-    assert lab.node.commit_index == 0  # on all nodes, and yet another leader could still replace it
+    assert lab.node.commit_index == 0  # entry 3 is on all nodes, but it is from an earlier term
     lab.ack("n2", match=4)
     assert lab.node.commit_index == 4
-    assert [entry.term for entry in lab.told.committed_entries] == [1, 2, 2, term]
+    assert [entry.term for entry in lab.events.committed_entries] == [1, 2, 2, term]
 
 
 @pytest.mark.parametrize(
     "reply",
     [
-        AppendReply(2, True, 99, 0),  # what was never sent
+        AppendReply(2, True, 99, 0),  # an index that was never sent
         AppendReply(2, True, 0, 0),
         AppendReply(2, False, 99, 0),
     ],
 )
-def test_answers_that_cannot_be_are_of_no_use(reply: AppendReply) -> None:
+def test_impossible_append_replies_are_ignored(reply: AppendReply) -> None:
     lab = Lab(1)
     term = lab.lead()
     assert term == 2
     lab.node.propose(b"x", "token")
     lab.flush()
     lab.receive("n2", reply)
-    lab.receive("n9", AppendReply(2, True, 3, 0))  # no member
+    lab.receive("n9", AppendReply(2, True, 3, 0))  # not a member
     assert lab.node.commit_index == 2
     assert lab.node.peers["n2"].match == 2
     assert lab.node.peers["n2"].next == 4
-    assert not lab.told.halts
+    assert not lab.events.halts
 
 
-def test_learners_do_not_count() -> None:
+def test_learners_do_not_count_toward_a_commit() -> None:
     lab = leading(1, learners="n4 n5")
     lab.node.propose(b"x", "token")
     lab.flush()
@@ -340,61 +343,62 @@ def test_learners_do_not_count() -> None:
     assert lab.node.commit_index == 3
 
 
-def test_a_leader_that_loses_its_place_leaves_everybody_in_doubt_once() -> None:
+def test_a_deposed_leader_fails_each_pending_proposal_once_as_outcome_unknown() -> None:
     lab = leading(1)
     for number in range(5):
         lab.node.propose(b"x", number)
     lab.flush()
     lab.receive("n3", Append(9, 0, 0, 0, 0))
-    assert all(isinstance(lab.told.results[number], OutcomeUnknown) for number in range(5))
+    assert all(isinstance(lab.events.results[number], OutcomeUnknown) for number in range(5))
     lab.receive("n3", Append(9, 2, lab.terms[1], 7, 0, tuple(item(index, 9) for index in range(3, 8))))
-    assert lab.told.indexes == [1, 2, 3, 4, 5, 6, 7]
-    assert all(count == 1 for count in lab.told.answers.values())
+    assert lab.events.indexes == [1, 2, 3, 4, 5, 6, 7]
+    assert all(count == 1 for count in lab.events.answers.values())
 
 
-def test_a_leader_with_a_full_disk_stops_leading_because_others_may_have_the_entry() -> None:
+def test_a_leader_with_a_full_disk_steps_down() -> None:
+    """Followers may already have the entry that the leader could not write."""
     lab = leading(1)
     lab.disk.plan(1, Fault.NO_SPACE)
     lab.node.propose(b"x", "token")
     lab.flush()
     assert lab.last(Append, "n2").entries[0].payload == b"x"
     assert (lab.node.role, lab.node.leader, lab.raft_log.last_index) == (FOLLOWER, None, 2)
-    assert isinstance(lab.told.results["token"], OutcomeUnknown)
+    assert isinstance(lab.events.results["token"], OutcomeUnknown)
     lab.ack("n2", "n3", match=3)
     assert lab.node.commit_index == 2
-    assert not lab.told.halts
+    assert not lab.events.halts
 
 
-def test_a_leader_whose_write_fails_answers_nobody_and_halts() -> None:
+def test_a_leader_whose_write_fails_halts_without_answering() -> None:
     lab = leading(1)
     lab.disk.plan(1, Fault.SYNC_FAILS)
     lab.node.propose(b"x", "token")
     lab.flush()
-    assert len(lab.told.halts) == 1
-    assert "token" not in lab.told.results  # its owner fails what is open
+    assert len(lab.events.halts) == 1
+    assert "token" not in lab.events.results  # the replicator fails the pending calls
 
 
-def test_a_proposal_on_a_raft_log_that_is_closed_comes_back() -> None:
+def test_a_proposal_on_a_closed_log_is_answered_and_halts_the_node() -> None:
     lab = leading(1)
     lab.raft_log.close()
     lab.node.propose(b"x", "write")
-    assert lab.told.answers["write"] == 1
-    assert len(lab.told.halts) == 1
+    assert lab.events.answers["write"] == 1
+    assert len(lab.events.halts) == 1
     lab.node.change(lambda now: now, "change")
-    assert lab.told.answers["change"] == 1
+    assert lab.events.answers["change"] == 1
 
 
 def test_an_entry_that_is_too_large_is_refused() -> None:
     lab = leading(1)
     lab.node.propose(bytes((16 << 20) + 1), "large")
-    assert isinstance(lab.told.results["large"], Refused)
+    assert isinstance(lab.events.results["large"], Refused)
     assert lab.node.role == LEADER
 
 
-# -- how much is under way ---------------------------------------------------------------------------------------------------
+# -- flow control ------------------------------------------------------------------------------------------------------------
 
 
-def test_flow_messages_and_bytes_under_way_are_bounded() -> None:
+def test_flow_messages_and_bytes_in_flight_are_bounded() -> None:
     size = record_size(100)
     lab = leading(1, flow=Flow(append_bytes=2 * size, inflight_messages=3, inflight_bytes=100 * size))
     for number in range(20):
@@ -410,8 +414,8 @@ def test_flow_messages_and_bytes_under_way_are_bounded() -> None:
     assert [len(append.entries) for append in lab.all(Append, "n2")] == [2, 2]
 
 
-def test_flow_an_entry_larger_than_a_message_goes_alone() -> None:
-    """E19: upstream cannot send a command of 64 KiB."""
+def test_flow_an_entry_above_the_message_limit_is_sent_alone() -> None:
+    """Hazard E19: pysyncobj cannot send a command of 64 KiB."""
     lab = leading(1, flow=Flow(append_bytes=1000))
     for size in (10, 200_000, 10):
         lab.node.propose(bytes(size), size)
@@ -419,8 +423,8 @@ def test_flow_an_entry_larger_than_a_message_goes_alone() -> None:
     assert [[len(entry.payload) for entry in append.entries] for append in lab.all(Append, "n2")] == [[10], [200_000], [10]]
 
 
-def test_flow_what_was_sent_is_not_sent_again() -> None:
-    """E3: upstream goes back with every acknowledgement, and a pipeline sends everything twice."""
+def test_flow_pipelined_entries_are_not_resent() -> None:
+    """Hazard E3: pysyncobj rewinds at every acknowledgment, so a pipeline sends everything twice."""
     lab = leading(1, flow=Flow(append_bytes=record_size(8)))
     for number in range(20):
         lab.node.propose(bytes(8), number)
@@ -431,7 +435,7 @@ def test_flow_what_was_sent_is_not_sent_again() -> None:
     assert sent == list(range(3, 23))
 
 
-def test_flow_without_an_answer_one_message_at_a_time() -> None:
+def test_flow_only_one_message_is_in_flight_until_the_follower_replies() -> None:
     lab = Lab(1, flow=Flow(append_bytes=record_size(8)))
     lab.elect()
     lab.sent.clear()
@@ -455,7 +459,7 @@ def test_flow_a_lost_message_is_noticed_by_the_next_heartbeat() -> None:
     assert [entry.index for entry in lab.last(Append, "n2").entries] == [3]
 
 
-def test_flow_a_message_that_could_not_be_handed_over_is_the_next_to_send() -> None:
+def test_flow_a_message_that_the_transport_refused_is_sent_next() -> None:
     lab = leading(1, flow=Flow(append_bytes=record_size(8)))
     for number in range(4):
         lab.node.propose(bytes(8), number)
@@ -466,7 +470,7 @@ def test_flow_a_message_that_could_not_be_handed_over_is_the_next_to_send() -> N
     assert [entry.index for append in lab.all(Append, "n2") for entry in append.entries] == [3, 4, 5, 6]
 
 
-def test_flow_nothing_goes_to_who_is_not_connected_and_all_of_it_when_it_is_back() -> None:
+def test_flow_a_disconnected_follower_is_skipped_and_catches_up_on_reconnect() -> None:
     lab = leading(1)
     lab.node.disconnected("n2")
     lab.node.propose(b"x", "token")
@@ -474,15 +478,16 @@ def test_flow_nothing_goes_to_who_is_not_connected_and_all_of_it_when_it_is_back
     assert lab.all(Append, "n2") == []
     lab.node.connected("n2")
     lab.flush()
-    (beat,) = lab.all(Append, "n2")  # first where its log ends
+    (beat,) = lab.all(Append, "n2")  # the leader first probes for the end of the follower's log
     assert (beat.prev_index, beat.entries) == (3, ())
     lab.receive("n2", AppendReply(lab.node.term, False, 2, 0))
     assert [entry.index for entry in lab.last(Append, "n2").entries] == [3]
 
 
-def test_a_follower_that_comes_back_under_a_new_leader_gets_what_it_lacks_and_no_more() -> None:
-    """The new leader knows nothing of it (match 0). Going back to the log's beginning would send everything again, or a
-    state image when the log begins later."""
+def test_a_new_leader_sends_a_returning_follower_only_its_missing_entries() -> None:
+    """The new leader's match index for the follower is 0. Starting from there would resend the whole log, or send a state image
+    if the log has been trimmed.
+    """
     lab = Lab(*[1] * 30, base=(100, 1), applied=100)
     lab.node.disconnected("n3")
     term = lab.elect()
@@ -493,11 +498,11 @@ def test_a_follower_that_comes_back_under_a_new_leader_gets_what_it_lacks_and_no
     assert lab.last(Append, "n3").prev_index == 131
     lab.receive("n3", AppendReply(term, False, 125, 0))
     assert [entry.index for entry in lab.last(Append, "n3").entries] == list(range(126, 132))
-    assert lab.images.wanted == 0
+    assert lab.images.request_count == 0
 
 
-def test_a_follower_that_cannot_take_entries_is_asked_again_with_the_heartbeats() -> None:
-    """A full disk there must not become a loop of messages and refusals as fast as the network is."""
+def test_a_follower_that_keeps_refusing_entries_is_retried_once_per_heartbeat() -> None:
+    """A follower's full disk must not cause a tight loop of appends and refusals."""
     lab = leading(1)
     lab.node.propose(b"x", "token")
     lab.flush()
@@ -507,36 +512,36 @@ def test_a_follower_that_cannot_take_entries_is_asked_again_with_the_heartbeats(
         lab.receive("n2", refusal)
     assert len(lab.all(Append, "n2")) == 1
     lab.pass_time(1.0, lambda: lab.receive("n2", refusal))
-    assert 2 <= len([each for each in lab.all(Append, "n2") if each.entries]) <= 8
+    assert 2 <= len([append for append in lab.all(Append, "n2") if append.entries]) <= 8
     lab.pass_time(0.2)
     lab.receive("n2", AppendReply(lab.node.term, True, 3, 0))
-    assert lab.told.answers["token"] == 1
+    assert lab.events.answers["token"] == 1
 
 
-def test_flow_the_state_machine_is_given_no_more_than_it_can_hold() -> None:
+def test_flow_unapplied_entries_handed_to_the_state_machine_are_bounded() -> None:
     lab = leading(1, flow=Flow(handed_entries=3, handed_bytes=1 << 20))
     lab.apply_all()
     for number in range(10):
         lab.node.propose(b"x", number)
     lab.flush()
     lab.ack("n2")
-    assert lab.told.indexes == [1, 2, 3, 4, 5]
+    assert lab.events.indexes == [1, 2, 3, 4, 5]
     lab.node.applied(3, digest(3))
     lab.flush()
-    assert lab.told.indexes[-1] == 6
+    assert lab.events.indexes[-1] == 6
     lab = leading(1, flow=Flow(handed_entries=1000, handed_bytes=record_size(100) * 2))
     lab.apply_all()
     for number in range(10):
         lab.node.propose(bytes(100), number)
     lab.flush()
     lab.ack("n2")
-    assert lab.told.indexes == [1, 2, 3, 4]
+    assert lab.events.indexes == [1, 2, 3, 4]
 
 
 # -- heartbeats --------------------------------------------------------------------------------------------------------------
 
 
-def test_5_2_a_leader_that_has_nothing_to_say_says_so() -> None:
+def test_5_2_an_idle_leader_sends_heartbeats() -> None:
     lab = leading(1)
     lab.pass_time(1.0, lambda: lab.ack("n2", "n3"))
     beats = lab.all(Append, "n2")
@@ -544,7 +549,7 @@ def test_5_2_a_leader_that_has_nothing_to_say_says_so() -> None:
     assert all(beat == Append(2, 2, 2, 2, 0) for beat in beats)
 
 
-def test_a_new_process_waits_for_a_whole_timeout() -> None:
+def test_a_restarted_node_waits_a_full_election_timeout() -> None:
     lab = Lab(1, 1)
     lab.restart()
     assert lab.pass_time(0.95) == []
@@ -554,16 +559,16 @@ def test_a_new_process_waits_for_a_whole_timeout() -> None:
 # -- restarts ----------------------------------------------------------------------------------------------------------------
 
 
-def test_e9_a_restart_knows_only_what_the_state_holds_to_be_committed() -> None:
+def test_e9_after_a_restart_the_commit_index_is_the_applied_index() -> None:
     lab = Lab(1, 1, 1, 1)
     lab.follow("n2", 1, commit=4)
     lab.apply_all()
     lab.restart(2)
     assert lab.node.commit_index == 2
     assert lab.flush() == []
-    assert lab.told.indexes == []
+    assert lab.events.indexes == []
     lab.receive("n2", lab.heartbeat(1, 3))
-    assert lab.told.indexes == [3]
+    assert lab.events.indexes == [3]
 
 
 def test_an_acknowledged_entry_survives_a_power_loss() -> None:
@@ -574,7 +579,7 @@ def test_an_acknowledged_entry_survives_a_power_loss() -> None:
     assert lab.raft_log.last_index == 40
 
 
-def test_trimming_keeps_what_is_not_handed_over() -> None:
+def test_trim_keeps_entries_not_yet_handed_to_the_state_machine() -> None:
     lab = Lab(1, options=OPTIONS)  # a few entries fill a segment
     lab.follow("n2", 1)
     for prev in range(1, 60):
@@ -582,7 +587,7 @@ def test_trimming_keeps_what_is_not_handed_over() -> None:
     lab.node.trim(60)
     assert lab.raft_log.base_index == 0
     lab.receive("n2", lab.heartbeat(1, 60))
-    assert lab.told.indexes == list(range(1, 61))
+    assert lab.events.indexes == list(range(1, 61))
     lab.node.trim(10**9)
     assert 0 < lab.raft_log.base_index <= 60
-    assert not lab.told.halts
+    assert not lab.events.halts

@@ -1,7 +1,7 @@
-"""Each token comes back exactly once, whatever happens to a node: a random walk through all inputs.
+"""A random walk through all inputs of a node checks that each token is answered exactly once.
 
-The walk plays all others; it gives answers that fit, answers that do not, and answers of other terms. At its end the node hears
-of a leader of a later term, whose log covers all indexes: then nothing may be open any more.
+The walk plays all other nodes. It sends valid replies, invalid replies and replies from other terms. Finally, a leader of a
+later term, whose log covers all indexes, contacts the node. After that, no token may be pending.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import Stopped
 from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault
-from tests.unit.raft.node_harness import Lab, item, seats
+from tests.unit.raft.node_harness import Lab, item, membership_of
 from tests.unit.raft.raft_log_harness import member
 
 pytestmark = pytest.mark.full
@@ -41,12 +41,12 @@ class Walk:
         self.rng = rng = random.Random(seed)
         self.seed = seed
         self.lab = Lab(*[1] * rng.randrange(5), learners=rng.choice(["", "n4"]), flow=Flow(handed_entries=5), seed=seed)
-        self.asked: list[str] = []
-        self.leaders: dict[int, str] = {}  # one leader for each term, as Raft has it
+        self.tokens: list[str] = []
+        self.leaders: dict[int, str] = {}  # Raft allows one leader per term
 
-    def token(self, what: str) -> str:
-        self.asked.append(f"{what} {len(self.asked)}")
-        return self.asked[-1]
+    def token(self, kind: str) -> str:
+        self.tokens.append(f"{kind} {len(self.tokens)}")
+        return self.tokens[-1]
 
     def step(self) -> None:
         lab, rng = self.lab, self.rng
@@ -61,13 +61,13 @@ class Walk:
             case "read":
                 node.read(self.token("read"))
             case "change":
-                wanted = rng.choice([
-                    lambda now: members.add(now, member("n9", rng.randrange(1000, 2000))),
-                    lambda now: members.remove(now, "n9"),
-                    lambda now: members.remove(now, other),
-                    lambda now: members.promote(now, "n4"),
+                transform = rng.choice([
+                    lambda current: members.add(current, member("n9", rng.randrange(1000, 2000))),
+                    lambda current: members.remove(current, "n9"),
+                    lambda current: members.remove(current, other),
+                    lambda current: members.promote(current, "n4"),
                 ])  # fmt: skip
-                node.change(wanted, self.token("change"), force=rng.random() < 0.5)
+                node.change(transform, self.token("change"), force=rng.random() < 0.5)
             case "transfer":
                 node.transfer(rng.choice(["", other]), self.token("transfer"))
             case "time":
@@ -89,8 +89,8 @@ class Walk:
                 lab.receive(other, Vote(node.term + 1, 99, node.term, rng.random() < 0.5))
             case "line":
                 rng.choice([node.connected, node.disconnected])(other)
-            case "answer" if node._asked:
-                lab.receive(other, ReadIndexReply(node.term, rng.choice([*node._asked]), rng.choice([0, 1])))
+            case "answer" if node._forwarded_reads:
+                lab.receive(other, ReadIndexReply(node.term, rng.choice([*node._forwarded_reads]), rng.choice([0, 1])))
             case "full":
                 lab.disk.plan(rng.randrange(1, 4), Fault.NO_SPACE)
             case "image":
@@ -101,14 +101,14 @@ class Walk:
             node.flush()
 
     def append(self, term: int) -> None:
-        """By a leader that could be: it has what is committed."""
+        """Deliver an `Append` from a plausible leader, which has all committed entries."""
         lab, rng = self.lab, self.rng
         node, raft_log = lab.node, lab.raft_log
         if node.role == LEADER and term == node.term:
             return
         leader = self.leaders.setdefault(term, node.leader if term == node.term and node.leader else rng.choice(lab.others))
         if leader == "n1" or term == node.term == raft_log.last_term:
-            return  # what entries of this term there are is fixed; another leader's of an older term are not played
+            return  # this term's entries are fixed, and the walk sends no entries of older terms
         prev = rng.randrange(max(node.commit_index, raft_log.base_index), raft_log.last_index + 1)
         entries = tuple(item(prev + number, term) for number in range(1, rng.randrange(1, 4)))
         commit = rng.randrange(prev + len(entries) + 1) if term > raft_log.last_term else 0
@@ -122,7 +122,7 @@ class Walk:
             if self.rng.random() < 0.5:
                 node.install_failed()
             else:
-                node.installed(meta, seats("n1 n2 n3"), b"digest")
+                node.installed(meta, membership_of("n1 n2 n3"), b"digest")
         elif node.leader not in (None, "n1"):
             meta = ImageMeta(lab.raft_log.last_index + 3, node.term, 2, b"checksum")
             lab.receive(node.leader, ImageOffer(node.term, meta.index, meta.term, 2, b"checksum"))
@@ -150,26 +150,26 @@ def check_walk(seed: int) -> None:
     lab = walk.lab
     for _ in range(STEPS):
         walk.step()
-        if [*map(type, lab.told.halts)] == [Stopped]:
-            return  # no space in the middle of what cannot be undone: the owner fails what is open
-        assert not lab.told.halts, (seed, lab.told.halts)
-        assert max(lab.told.answers.values(), default=0) <= 1, seed
+        if [*map(type, lab.events.halts)] == [Stopped]:
+            return  # the disk filled up during an irreversible step, so the replicator would fail the pending calls
+        assert not lab.events.halts, (seed, lab.events.halts)
+        assert max(lab.events.answers.values(), default=0) <= 1, seed
     walk.end()
-    assert not lab.told.halts, (seed, lab.told.halts)
-    open_ = [token for token in walk.asked if token not in lab.told.answers]
-    assert open_ == [], seed
-    assert set(lab.told.answers.values()) <= {1}, seed
-    indexes = lab.told.indexes
+    assert not lab.events.halts, (seed, lab.events.halts)
+    pending = [token for token in walk.tokens if token not in lab.events.answers]
+    assert pending == [], seed
+    assert set(lab.events.answers.values()) <= {1}, seed
+    indexes = lab.events.indexes
     assert indexes == sorted(set(indexes)), seed  # in order, each once
 
 
 @pytest.mark.budget(full_s=10)
-def test_every_token_comes_back_exactly_once(budget: Budget) -> None:
+def test_every_token_is_answered_exactly_once(budget: Budget) -> None:
     for seed in budget.seeds(1798846750):
         check_walk(seed)
 
 
-def test_the_walk_goes_everywhere() -> None:
+def test_the_random_walk_reaches_every_kind_of_outcome() -> None:
     """A walk that never led, or never finished a write, would prove nothing."""
     results = []
     for seed in range(40):
@@ -177,7 +177,7 @@ def test_the_walk_goes_everywhere() -> None:
         for _ in range(STEPS):
             walk.step()
         walk.end()
-        results += [(token.split()[0], type(result).__name__) for token, result in walk.lab.told.results.items()]
+        results += [(token.split()[0], type(result).__name__) for token, result in walk.lab.events.results.items()]
     for expected in [
         ("write", "LogEntry"),
         ("write", "OutcomeUnknown"),

@@ -1,5 +1,4 @@
-"""tests/unit/raft/consensus/upstream_methods.py matches the installed pysyncobj, the overrides in upstream.py, and the code
-that runs."""
+"""Checks the table in upstream_methods.py against the installed pysyncobj, upstream.py, and the code that actually runs."""
 
 from __future__ import annotations
 
@@ -34,8 +33,8 @@ OF_CLASS = {name: [row for row in PRIVATE if row.name.startswith(f"{name}.")] fo
 
 
 def source_of(row: Private) -> Any:
-    found = CLASSES[row.name.partition(".")[0]].__dict__[row.attribute]
-    return found.fget if isinstance(found, property) else found
+    method = CLASSES[row.name.partition(".")[0]].__dict__[row.attribute]
+    return method.fget if isinstance(method, property) else method
 
 
 def methods(cls: type) -> set[str]:
@@ -47,19 +46,19 @@ def mangled(name: str) -> str:
     return f"_SyncObj{name}"
 
 
-def test_the_version_is_the_one_that_was_read() -> None:
+def test_the_pysyncobj_version_is_the_reviewed_one() -> None:
     assert importlib.metadata.version("pysyncobj") == VERSION
     assert f'"pysyncobj=={VERSION}"' in (ROOT / "pyproject.toml").read_text()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("row", PRIVATE, ids=lambda row: row.name)
-def test_the_source_is_the_one_that_was_read(row: Private) -> None:
+def test_each_pysyncobj_method_matches_its_reviewed_hash(row: Private) -> None:
     digest = hashlib.sha256(inspect.getsource(source_of(row)).encode()).hexdigest()
     assert digest[:16] == row.source, f"{row.name} has changed: read it, and what rests on it, before this hash"
 
 
-def test_each_method_has_one_row_that_makes_sense() -> None:
+def test_each_pysyncobj_method_has_one_valid_table_row() -> None:
     assert len({row.name for row in PRIVATE}) == len(PRIVATE)
     assert {row.use for row in PRIVATE} == {"kept", "replaced", "shut"}
     for row in PRIVATE:
@@ -68,13 +67,13 @@ def test_each_method_has_one_row_that_makes_sense() -> None:
 
 
 def test_every_method_of_syncobj_is_accounted_for() -> None:
-    """In the table, or on the list of those that only read; and no name of either is invented."""
+    """Each method is either in the table or in the list of read-only methods, and neither names a nonexistent method."""
     rows = {row.attribute for row in OF_CLASS["SyncObj"]}
     assert not rows & HARMLESS
     assert methods(SyncObj) == rows | HARMLESS
 
 
-def test_rows_and_overrides_are_the_same() -> None:
+def test_the_table_matches_the_overrides_in_upstream_py() -> None:
     for name in ("SyncObj", "Transport"):
         upstream, ours = CLASSES[name], vars(OURS[name])
         uses = {row.attribute: row.use for row in OF_CLASS[name]}
@@ -86,13 +85,13 @@ def test_rows_and_overrides_are_the_same() -> None:
                 assert uses.get(method, "kept") == "kept", method
 
 
-def test_what_is_above_upstream_overrides_no_more_of_it() -> None:
-    """elections.py, replication.py and node.py know the readable names only."""
+def test_subclasses_of_upstream_override_no_syncobj_methods() -> None:
+    """elections.py, replication.py and node.py use only the names that upstream.py provides."""
     for cls in RaftNode.__mro__[: RaftNode.__mro__.index(Upstream)]:
         assert not methods(cls) & methods(SyncObj) - {"__init__"}, cls
 
 
-def test_shut_is_shut() -> None:
+def test_disabled_pysyncobj_methods_raise() -> None:
     node = Lab(1).node
     for row in OF_CLASS["SyncObj"]:
         if row.use == "shut":
@@ -101,7 +100,7 @@ def test_shut_is_shut() -> None:
 
 
 @pytest.mark.full
-def test_only_upstream_py_reaches_into_syncobj_and_only_for_what_is_listed() -> None:
+def test_private_syncobj_names_are_listed_and_used_only_in_upstream_py() -> None:
     listed = {mangled(name) for name in FIELDS} | {row.attribute for row in OF_CLASS["SyncObj"]}
     used: set[str] = set()
     for path in sorted((ROOT / "raft").rglob("*.py")):
@@ -110,21 +109,21 @@ def test_only_upstream_py_reaches_into_syncobj_and_only_for_what_is_listed() -> 
         names |= {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
         names |= {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)}
         names |= {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-        mine = {name for name in names if name.startswith("_SyncObj__")}
-        assert not mine or path.name == "upstream.py", (path.name, mine)
-        assert mine <= listed, mine - listed
-        used |= mine
+        private_names = {name for name in names if name.startswith("_SyncObj__")}
+        assert not private_names or path.name == "upstream.py", (path.name, private_names)
+        assert private_names <= listed, private_names - listed
+        used |= private_names
     assert {mangled(name) for name in FIELDS} <= used
 
 
-def test_the_roles_have_upstreams_numbers() -> None:
+def test_the_role_constants_match_those_of_pysyncobj() -> None:
     states = pysyncobj.syncobj._RAFT_STATE
     assert (FOLLOWER, CANDIDATE, LEADER) == (states.FOLLOWER, states.CANDIDATE, states.LEADER)
 
 
 @pytest.mark.full
-def test_nothing_runs_that_is_not_kept() -> None:
-    """All that a node does, with an eye on every upstream function that is entered."""
+def test_exactly_the_pysyncobj_methods_marked_as_kept_run() -> None:
+    """Exercise a node while a profiler records every pysyncobj function that is entered."""
     files = {pysyncobj.syncobj.__file__: "SyncObj", pysyncobj.transport.__file__: "Transport"}
     entered: set[str] = set()
 
@@ -135,17 +134,17 @@ def test_nothing_runs_that_is_not_kept() -> None:
 
     sys.setprofile(watch)
     try:
-        _a_full_life()
+        _exercise_node()
     finally:
         sys.setprofile(None)
     kept = {row.name for row in PRIVATE if row.use == "kept"}
-    # The constructor looks at every attribute for replicated methods; properties answer.
-    read = {f"SyncObj.{name}" for name in HARMLESS if isinstance(vars(SyncObj)[name], property)}
-    assert entered - read <= kept
+    # The constructor inspects every attribute to find replicated methods, which evaluates the properties.
+    properties = {f"SyncObj.{name}" for name in HARMLESS if isinstance(vars(SyncObj)[name], property)}
+    assert entered - properties <= kept
     assert kept - entered == set(), "called kept, and not used"
 
 
-def _a_full_life() -> None:
+def _exercise_node() -> None:
     lab = leading(1, 1, learners="n4")
     lab.node.propose(bytes(PAYLOAD_MAX), "large")
     lab.node.read("read")
@@ -163,10 +162,10 @@ def _a_full_life() -> None:
     lab.node.doTick()
 
 
-def test_the_document_has_every_hazard_with_its_tests() -> None:
-    """A row for each number; and it names the schedule that the simulator runs, where there is one."""
+def test_the_raft_document_lists_every_hazard_with_its_tests() -> None:
+    """Each hazard has a row, which names its simulator test if there is one."""
     text = (ROOT / "docs" / "internals/raft.md").read_text()
     rows = {number: next(line for line in text.splitlines() if line.startswith(f"| E{number} |")) for number in range(1, 23)}
     schedules = (ROOT / "tests" / "sim" / "test_sim_hazards.py").read_text()
-    for number in {int(found) for found in re.findall(r"^def test_e(\d+)_", schedules, re.MULTILINE)}:
+    for number in {int(digits) for digits in re.findall(r"^def test_e(\d+)_", schedules, re.MULTILINE)}:
         assert "`tests/sim/test_sim_hazards.py:test_e" in rows[number], number

@@ -18,7 +18,7 @@ def replicating(match: int = 10, next_: int = 11) -> Progress:
     return peer
 
 
-def test_at_first_one_message_at_a_time() -> None:
+def test_a_probing_follower_gets_one_message_at_a_time() -> None:
     peer = Progress(11, 0.0)
     assert peer.may_send(FLOW, 0.0)
     peer.sent(15, 100)
@@ -29,7 +29,7 @@ def test_at_first_one_message_at_a_time() -> None:
 
 
 @pytest.mark.parametrize(("messages", "size"), [(4, 10), (2, 500)])
-def test_then_as_much_as_the_flow_allows(messages: int, size: int) -> None:
+def test_a_replicating_follower_gets_messages_up_to_the_flow_limits(messages: int, size: int) -> None:
     peer = replicating()
     sent = 0
     while peer.may_send(FLOW, 0.0):
@@ -48,10 +48,12 @@ def test_then_as_much_as_the_flow_allows(messages: int, size: int) -> None:
         (11, 11, 14, 2),  # part of a message
         (10, 10, 14, 2),  # late
         (3, 10, 14, 2),  # later still
-        (20, 20, 21, 0),  # more than was sent: it had that before
+        (20, 20, 21, 0),  # more than was sent: the follower already had these entries
     ],
 )
-def test_acknowledgements(acknowledged: int, match: int, next_: int, inflight: int) -> None:
+def test_an_acknowledgment_advances_match_and_releases_inflight_messages(
+    acknowledged: int, match: int, next_: int, inflight: int
+) -> None:
     peer = replicating()
     peer.sent(12, 1)
     peer.sent(13, 1)
@@ -64,11 +66,11 @@ def test_acknowledgements(acknowledged: int, match: int, next_: int, inflight: i
     [
         (12, 13),
         (10, 11),
-        (5, 11),  # before what it acknowledged: an old answer
-        (50, 20),  # a hint beyond what was asked does not help: one back at least
+        (5, 11),  # below its match index: a stale reply
+        (50, 20),  # the hint is beyond the sent entries, so `next` goes back by one
     ],
 )
-def test_refusals_lead_back_to_match_at_most(hint: int, next_: int) -> None:
+def test_a_refusal_never_moves_next_to_or_below_match(hint: int, next_: int) -> None:
     peer = replicating()
     peer.sent(20, 100)
     peer.refused(hint, 1.0)
@@ -76,7 +78,7 @@ def test_refusals_lead_back_to_match_at_most(hint: int, next_: int) -> None:
     assert peer.may_send(FLOW, 0.0)
 
 
-def test_who_refuses_exactly_what_it_asked_for_is_left_alone_for_a_while() -> None:
+def test_a_repeated_refusal_at_the_same_index_pauses_sending() -> None:
     peer = replicating()
     peer.sent(20, 100)
     peer.refused(10, 1.0)
@@ -89,7 +91,7 @@ def test_who_refuses_exactly_what_it_asked_for_is_left_alone_for_a_while() -> No
     assert peer.may_send(FLOW, 0.0)
 
 
-def test_going_back_step_by_step_is_not_held_up() -> None:
+def test_refusals_with_decreasing_hints_do_not_pause_sending() -> None:
     peer = Progress(100, 0.0)
     for hint in (90, 70, 40, 0):
         peer.sent(peer.next, 1)
@@ -98,7 +100,7 @@ def test_going_back_step_by_step_is_not_held_up() -> None:
         assert peer.may_send(FLOW, 0.0)
 
 
-def test_an_image_is_offered_until_it_is_there() -> None:
+def test_an_image_offer_stays_until_its_index_is_acknowledged() -> None:
     peer = replicating()
     peer.offered = (50, 0.0)
     peer.acknowledged(49)
@@ -117,22 +119,22 @@ _STEPS = st.one_of(
 
 @pytest.mark.full
 @given(st.lists(_STEPS, max_size=60))
-def test_always(steps: list[tuple[str, int, int]]) -> None:
-    """`match` never falls, `next` is after it, bytes add up, and the bounds hold whatever the answers are."""
+def test_progress_invariants_hold_for_any_sequence_of_replies(steps: list[tuple[str, int, int]]) -> None:
+    """`match` never decreases, `next` is above it, the byte count is exact, and the flow limits hold."""
     peer = Progress(11, 0.0)
-    for what, number, size in steps:
+    for action, number, size in steps:
         match = peer.match
-        if what == "send":
+        if action == "send":
             if peer.may_send(FLOW, 0.0):
                 peer.sent(peer.next + number - 1, size)
-        elif what == "ack":
+        elif action == "ack":
             peer.acknowledged(number)
-        elif what == "refuse":
+        elif action == "refuse":
             peer.refused(number, 0.0)
         else:
             peer.restart(number)
         assert peer.match >= match
         assert peer.next > peer.match
-        assert peer.inflight_bytes == sum(each for _, each in peer.inflight)
+        assert peer.inflight_bytes == sum(message_bytes for _, message_bytes in peer.inflight)
         assert len(peer.inflight) <= FLOW.inflight_messages
         assert peer.inflight_bytes <= FLOW.inflight_bytes + 400

@@ -5,11 +5,11 @@ each row has a hash of the upstream source that it was written against. tests/un
 hashes with the installed package, the rows with the overrides in upstream.py, and the code that really runs with the rows
 marked kept.
 
-    kept       runs as upstream wrote it: it moves fields and decides nothing
-    replaced   calls arrive in our own code
+    kept       runs as upstream wrote it: it only reads and sets fields
+    replaced   is overridden by our own code
     shut       raises: must never be called
 
-Not in the table: HARMLESS, methods that only read and that are not called here.
+The table omits the methods in HARMLESS, which only read and are not called by the node.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ PRIVATE: Final = (
     Private("Transport.destroy", "replaced", "CallbackTransport.destroy", (), "", "71730dc1afe26f0f"),
 )
 
-#: Fields of SyncObj to which upstream.py gives readable names. The kept methods only move these.
+#: Fields of SyncObj to which upstream.py gives readable names. The kept methods only read and set these.
 FIELDS: Final = frozenset(
     {
         "__connectedNodes",

@@ -1,4 +1,4 @@
-"""The fake disk and the real one keep the same contract."""
+"""The fake disk and the real disk satisfy the same contract."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.kit.servers.faulty_disk import FaultyDisk
 
 @pytest.fixture(params=[RealDisk, FaultyDisk])
 def disk(request: pytest.FixtureRequest) -> Disk:
-    made: Disk = request.param()
-    return made
+    instance: Disk = request.param()
+    return instance
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def directory(disk: Disk, tmp_path: Path) -> str:
     return path
 
 
-def test_files_hold_what_was_written_and_zeros_between(disk: Disk, directory: str) -> None:
+def test_a_file_reads_back_written_bytes_and_zeros_in_the_gaps(disk: Disk, directory: str) -> None:
     fd = disk.open(f"{directory}/x", create=True)
     assert disk.size(fd) == 0
     assert disk.read(fd, 10, 0) == b""
@@ -38,7 +38,7 @@ def test_files_hold_what_was_written_and_zeros_between(disk: Disk, directory: st
     disk.close(fd)
 
 
-def test_zeros_replace_exactly_their_range(disk: Disk, directory: str) -> None:
+def test_write_zeros_overwrites_exactly_its_range(disk: Disk, directory: str) -> None:
     fd = disk.open(f"{directory}/x", create=True)
     disk.write_durable(fd, b"x" * 70_005, 0)
     disk.write_zeros(fd, 70_000, 3)
@@ -53,8 +53,8 @@ def test_names_can_be_listed_renamed_and_removed(disk: Disk, directory: str) -> 
     assert sorted(disk.list(directory)) == ["x", "y"]
     disk.rename(f"{directory}/y", f"{directory}/x")
     assert disk.list(directory) == ["x"]
-    again = disk.open(f"{directory}/x")
-    assert disk.read(again, 9, 0) == b"y"
+    second_fd = disk.open(f"{directory}/x")
+    assert disk.read(second_fd, 9, 0) == b"y"
     disk.remove(f"{directory}/x")
     disk.sync_directory(directory)
     assert disk.list(directory) == []
@@ -62,7 +62,7 @@ def test_names_can_be_listed_renamed_and_removed(disk: Disk, directory: str) -> 
         disk.open(f"{directory}/x")
     assert disk.read(fd, 9, 0) == b"y"
     disk.close(fd)
-    disk.close(again)
+    disk.close(second_fd)
 
 
 def test_a_directory_is_locked_until_the_handle_is_closed(disk: Disk, directory: str) -> None:

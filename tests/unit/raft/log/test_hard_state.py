@@ -21,7 +21,7 @@ def test_a_new_node_has_not_voted() -> None:
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
-def test_a_saved_vote_survives_whatever_happens_next(budget: Budget) -> None:
+def test_a_saved_vote_survives_random_disk_faults_and_crashes(budget: Budget) -> None:
     for seed in budget.seeds():
         rng = random.Random(seed)
         disk, saved, tried = FaultyDisk(), HardState(), HardState()
@@ -41,21 +41,21 @@ def test_a_saved_vote_survives_whatever_happens_next(budget: Budget) -> None:
         assert HardStateFile(disk, DIRECTORY).state in (saved, tried)
 
 
-def test_a_file_that_cannot_be_read_is_refused_whatever_is_wrong_with_it() -> None:
+def test_any_damage_to_the_hard_state_file_is_refused() -> None:
     origin = FaultyDisk()
     HardStateFile(origin, DIRECTORY).save(HardState(7, NODE))
     file = origin.names[f"{DIRECTORY}/{FILE_NAME}"]
-    whole = bytes(file.cached)
-    for at in range(len(whole)):
-        for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]):
+    intact = bytes(file.cached)
+    for offset in range(len(intact)):
+        for damaged in (intact[:offset], intact[:offset] + bytes([intact[offset] ^ 1 << offset % 8]) + intact[offset + 1 :]):
             file.cached[:] = damaged
             with pytest.raises(LogCorrupt, match="two leaders"):
                 HardStateFile(origin, DIRECTORY)
-    file.cached[:] = whole
+    file.cached[:] = intact
     assert HardStateFile(origin, DIRECTORY).state == HardState(7, NODE)
 
 
-def test_after_a_failed_save_nothing_is_saved_any_more() -> None:
+def test_after_a_failed_save_all_later_saves_fail() -> None:
     disk = FaultyDisk()
     file = HardStateFile(disk, DIRECTORY)
     disk.plan(1, Fault.SYNC_FAILS)
@@ -65,6 +65,6 @@ def test_after_a_failed_save_nothing_is_saved_any_more() -> None:
     assert file.state == HardState(0, "")
 
 
-def test_a_node_id_that_does_not_fit_is_refused() -> None:
+def test_a_vote_for_an_overlong_node_id_is_refused() -> None:
     with pytest.raises(ValueError, match="too long"):
         HardStateFile(FaultyDisk(), DIRECTORY).save(HardState(1, "x" * 65))

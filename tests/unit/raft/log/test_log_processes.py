@@ -1,4 +1,4 @@
-"""The log under real processes and real file systems: kill -9 while it acknowledges, and a disk that is really full."""
+"""The log with real processes and file systems: kill -9 during writes, and a full disk."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
                 for _ in range(rng.randint(1, 60)):
                     acked = int(writer.stdout.readline().split()[1])
                 writer.send_signal(signal.SIGKILL)
-                for line in writer.stdout:  # what it could still say before it died
+                for line in writer.stdout:  # acknowledgments that it printed before it died
                     if line.endswith("\n"):
                         acked = int(line.split()[1])
             finally:
@@ -83,7 +83,7 @@ def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 1 MiB of its own."""
+    """A private file system of 1 MiB."""
     mountpoint = tmp_path / "small"
     mountpoint.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "keelfs-test", str(mountpoint)], check=True)
@@ -102,7 +102,7 @@ def fill_up(directory: Path) -> Path:
 
 
 @pytest.mark.needs("namespaces")
-def test_a_really_full_disk_refuses_and_recovers(small_disk: Path) -> None:
+def test_the_wal_refuses_entries_on_a_real_full_disk_and_recovers(small_disk: Path) -> None:
     wal = Wal.open(small_disk / "wal", OPTIONS)
 
     def append() -> int:
@@ -113,12 +113,12 @@ def test_a_really_full_disk_refuses_and_recovers(small_disk: Path) -> None:
     for _ in range(50):
         append()
     filler = fill_up(small_disk)
-    ballast = wal.last_index
-    with pytest.raises(Refused):  # noqa: PT012 (how many fit is the file system's business)
+    index_when_full = wal.last_index
+    with pytest.raises(Refused):  # noqa: PT012 (how many fit depends on the file system)
         for _ in range(10000):
             append()
     last = wal.last_index
-    assert last > ballast + 50, "the reserved space took entries although the disk was full"
+    assert last > index_when_full + 50, "the reserved space took entries although the disk was full"
     with pytest.raises(Refused):
         append()
     assert (wal.last_index, wal.durable_index) == (last, last)
@@ -128,7 +128,7 @@ def test_a_really_full_disk_refuses_and_recovers(small_disk: Path) -> None:
     first = wal.first_index
     wal.close()
     wal = Wal.open(small_disk / "wal", OPTIONS)
-    assert [each.payload for each in wal.read(first, wal.last_index)] == [b"%d" % i * 100 for i in range(first, last + 2)]
+    assert [entry.payload for entry in wal.read(first, wal.last_index)] == [b"%d" % i * 100 for i in range(first, last + 2)]
     wal.close()
 
 

@@ -44,7 +44,7 @@ def with_term(disk: FaultyDisk, term: int = 1) -> RaftLog:
 
 
 def trimmed(disk: FaultyDisk) -> RaftLog:
-    """Entries 1 to 30, of which the first are gone; members were set by 3, 20 and 25."""
+    """Return a log with entries 1 to 30, of which the first are trimmed. Entries 3, 20 and 25 are membership changes."""
     raft_log = with_term(disk, 2)
     add(raft_log, entry(1), entry(2), change(3, 1, "n1"))
     fill(raft_log, 16)
@@ -69,8 +69,8 @@ def test_a_new_raft_log_is_empty() -> None:
     assert raft_log.entries(1, 1000) == ()
 
 
-def test_what_was_synced_is_there_again_with_its_kind(tmp_path: Path) -> None:
-    """On the real file system."""
+def test_synced_entries_survive_reopening_with_their_kinds(tmp_path: Path) -> None:
+    """This test uses the real file system."""
     raft_log = RaftLog.open(tmp_path, identity=IDENTITY, state_index=0)
     raft_log.save_vote(3, "n2")
     entries = [
@@ -94,7 +94,7 @@ def test_what_was_synced_is_there_again_with_its_kind(tmp_path: Path) -> None:
     raft_log.close()
 
 
-def test_entries_come_from_memory_while_they_are_recent_and_from_the_disk_when_not() -> None:
+def test_recent_entries_are_read_from_memory_and_older_ones_from_disk() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     fill(raft_log, 40)
@@ -126,11 +126,11 @@ def test_reads_outside_of_the_log_are_refused() -> None:
     assert raft_log.term_at(raft_log.base_index) == raft_log.base_term == 2
 
 
-def test_an_entry_that_does_not_belong_there_is_refused_and_leaves_nothing() -> None:
+def test_an_invalid_append_is_refused_and_changes_nothing() -> None:
     raft_log = with_term(FaultyDisk(), 2)
     add(raft_log, entry(1, 2))
     for wrong in (entry(3, 2), entry(2, 1), entry(2, 3), LogEntry(2, 2, b"\xff\xff", MEMBERSHIP), LogEntry(2, 2, b"", 9)):
-        with pytest.raises(ValueError):  # noqa: PT011 (each says it in its own words)
+        with pytest.raises(ValueError):  # noqa: PT011 (each case has a different message)
             raft_log.append([wrong])
     with pytest.raises(Refused):
         raft_log.append([entry(2, 2), LogEntry(3, 2, bytes((16 << 20) + 1))])
@@ -139,7 +139,7 @@ def test_an_entry_that_does_not_belong_there_is_refused_and_leaves_nothing() -> 
     assert contents(raft_log) == [entry(1, 2), entry(2, 2)]
 
 
-def test_a_full_disk_takes_back_everything_that_was_appended() -> None:
+def test_a_full_disk_rolls_back_all_unsynced_entries() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 2)
     add(raft_log, change(1, 1, "n1"))
@@ -168,7 +168,7 @@ def test_a_failed_sync_stops_the_raft_log() -> None:
         raft_log.append([entry(2)])
 
 
-def test_cutting_a_conflict_brings_back_term_and_members() -> None:
+def test_truncation_restores_the_earlier_last_term_and_membership() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 3)
     add(raft_log, change(1, 1, "n1"), entry(2, 2), change(3, 2, "n1", "n2"), entry(4, 3))
@@ -187,7 +187,7 @@ def test_cutting_a_conflict_brings_back_term_and_members() -> None:
         raft_log.truncate_after(1)
 
 
-def test_nothing_below_the_base_can_be_cut() -> None:
+def test_truncation_below_the_base_is_refused() -> None:
     raft_log = trimmed(FaultyDisk())
     with pytest.raises(ValueError, match="cannot cut"):
         raft_log.truncate_after(raft_log.base_index - 1)
@@ -197,21 +197,21 @@ def test_nothing_below_the_base_can_be_cut() -> None:
     assert raft_log.membership == membership("n1", index=3)
 
 
-def test_a_term_begins_where_its_first_entry_is() -> None:
-    """What a follower tells a leader whose entries do not fit: the leader skips the whole term."""
+def test_term_start_returns_the_first_index_of_an_entrys_term() -> None:
+    """A follower uses this index in its hint after a mismatch, so that the leader skips the whole term."""
     disk = FaultyDisk()
     raft_log = with_term(disk, 9)
     for index, term in enumerate([1, 1, 1, 4, 4, 9], 1):
         add(raft_log, entry(index, term))
-    for each in (raft_log, opened(disk.killed())):
-        assert [each.term_start(index) for index in range(7)] == [0, 1, 1, 1, 4, 4, 6]
-        assert [each.term_at(index) for index in range(7)] == [0, 1, 1, 1, 4, 4, 9]
+    for log in (raft_log, opened(disk.killed())):
+        assert [log.term_start(index) for index in range(7)] == [0, 1, 1, 1, 4, 4, 6]
+        assert [log.term_at(index) for index in range(7)] == [0, 1, 1, 1, 4, 4, 9]
 
 
 # -- trimming ----------------------------------------------------------------------------------------------------------------
 
 
-def test_the_newest_bytes_stay_in_the_log_whatever_the_state_holds() -> None:
+def test_trim_always_retains_the_newest_retain_bytes() -> None:
     raft_log = opened(FaultyDisk(), options=replace(OPTIONS, retain_bytes=3000))
     raft_log.save_vote(1, "")
     for _ in range(200):
@@ -223,7 +223,7 @@ def test_the_newest_bytes_stay_in_the_log_whatever_the_state_holds() -> None:
     assert contents(raft_log) == [entry(index) for index in range(raft_log.first_index, 201)]
 
 
-def test_what_the_state_does_not_hold_is_not_trimmed() -> None:
+def test_trim_never_removes_entries_beyond_the_given_index() -> None:
     raft_log = with_term(FaultyDisk())
     fill(raft_log, 60)
     for index in (0, 3, 17, 40, 1000):
@@ -232,23 +232,23 @@ def test_what_the_state_does_not_hold_is_not_trimmed() -> None:
     assert raft_log.last_index == 60
 
 
-def test_members_survive_the_entry_that_set_them() -> None:
+def test_the_membership_survives_the_trimming_of_its_entry() -> None:
     disk = FaultyDisk()
     raft_log = trimmed(disk)
-    for each in (raft_log, opened(disk.killed(), 24)):
-        assert each.membership == membership("n1", "n2", "n3", index=25)
-        assert each.membership_at(24) == membership("n1", "n2", index=20)
-        assert each.membership_at(19) == each.membership_at(each.base_index) == membership("n1", index=3)
+    for log in (raft_log, opened(disk.killed(), 24)):
+        assert log.membership == membership("n1", "n2", "n3", index=25)
+        assert log.membership_at(24) == membership("n1", "n2", index=20)
+        assert log.membership_at(19) == log.membership_at(log.base_index) == membership("n1", index=3)
         with pytest.raises(ValueError, match="no longer known"):
-            each.membership_at(2)
+            log.membership_at(2)
 
 
-def test_without_space_for_the_members_nothing_is_trimmed() -> None:
+def test_nothing_is_trimmed_without_space_to_save_the_membership() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     add(raft_log, change(1, 1, "n1"))
     fill(raft_log, 20)
-    disk.remove(f"{DIRECTORY}/reserve")  # somebody did
+    disk.remove(f"{DIRECTORY}/reserve")  # as if an operator had deleted it
     raft_log.trim(0)
     disk.plan(1, Fault.NO_SPACE)
     raft_log.trim(20)
@@ -258,7 +258,7 @@ def test_without_space_for_the_members_nothing_is_trimmed() -> None:
     assert opened(disk.killed(), 20).membership == membership("n1", index=1)
 
 
-def test_members_that_cannot_be_saved_for_another_reason_stop_the_raft_log() -> None:
+def test_a_failed_sync_of_the_membership_stops_the_raft_log() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     add(raft_log, change(1, 1, "n1"))
@@ -282,7 +282,7 @@ def test_a_vote_is_durable_before_save_vote_returns() -> None:
         assert opened(disk.rebooted(random.Random(seed))).voted_for == "n2"
 
 
-def test_a_promise_is_never_taken_back() -> None:
+def test_save_vote_refuses_a_changed_vote_or_a_lower_term() -> None:
     raft_log = opened(FaultyDisk())
     raft_log.save_vote(3, "")
     raft_log.save_vote(3, "n2")
@@ -292,7 +292,7 @@ def test_a_promise_is_never_taken_back() -> None:
     raft_log.save_vote(4, "n1")
 
 
-def test_saving_what_is_saved_writes_nothing() -> None:
+def test_saving_an_unchanged_vote_writes_nothing() -> None:
     disk = FaultyDisk()
     raft_log = opened(disk)
     raft_log.save_vote(3, "n2")
@@ -304,7 +304,7 @@ def test_saving_what_is_saved_writes_nothing() -> None:
 # -- opening and closing -----------------------------------------------------------------------------------------------------
 
 
-def test_one_raft_log_at_a_time_and_closing_gives_everything_back() -> None:
+def test_a_raft_log_is_locked_while_open_and_unusable_after_close() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     with pytest.raises(OSError, match="in use"):
@@ -338,7 +338,7 @@ def test_another_nodes_directory_is_refused() -> None:
     opened(disk, identity=other).close()
 
 
-def test_members_that_cannot_be_read_keep_the_node_down() -> None:
+def test_an_undecodable_membership_entry_prevents_opening_the_log() -> None:
     disk = FaultyDisk()
     wal = Wal.open(f"{DIRECTORY}/wal", OPTIONS.wal, disk=disk, owner=IDENTITY.owner, housekeeper=InlineHousekeeper())
     wal.append([entry(1), LogEntry(2, 1, b"\xff\xff", MEMBERSHIP)])
@@ -352,7 +352,7 @@ def test_members_that_cannot_be_read_keep_the_node_down() -> None:
 # -- images ---------------------------------------------------------------------------------------------------------------
 
 
-def test_after_an_image_the_log_continues_behind_it() -> None:
+def test_after_a_reset_the_log_continues_from_the_images_index() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 5)
     add(raft_log, change(1, 1, "n1"), entry(2), change(3, 1, "n9"))
@@ -360,31 +360,31 @@ def test_after_an_image_the_log_continues_behind_it() -> None:
     raft_log.prepare_reset(*image)
     assert (raft_log.last_index, raft_log.membership.index) == (3, 3)
     raft_log.reset(*image)
-    for each in (raft_log, opened(disk.killed(), 100)):
-        assert (each.first_index, each.last_index, each.durable_index) == (101, 100, 100)
-        assert (each.base_index, each.base_term, each.last_term) == (100, 4, 4)
-        assert each.membership == each.membership_at(100) == membership("n1", "n2", index=60)
+    for log in (raft_log, opened(disk.killed(), 100)):
+        assert (log.first_index, log.last_index, log.durable_index) == (101, 100, 100)
+        assert (log.base_index, log.base_term, log.last_term) == (100, 4, 4)
+        assert log.membership == log.membership_at(100) == membership("n1", "n2", index=60)
     add(raft_log, entry(101, 5), change(102, 5, "n1"))
     assert contents(raft_log) == [entry(101, 5), change(102, 5, "n1")]
     assert opened(disk.killed(), 100).membership == membership("n1", index=102)
 
 
-def test_an_image_that_the_log_agrees_with_removes_nothing_that_was_acknowledged() -> None:
-    """Raft, section 7: it may be late, while the entries behind it were counted on."""
+def test_an_image_that_matches_the_log_keeps_the_entries_after_it() -> None:
+    """Raft section 7: an image may arrive late, when the entries after it have already been acknowledged."""
     disk = FaultyDisk()
     raft_log = with_term(disk, 2)
     add(raft_log, change(1, 1, "n1"), entry(2), entry(3, 2), change(4, 2, "n1", "n2"), entry(5, 2))
     for index in (3, 5):
-        term, then = raft_log.term_at(index), raft_log.membership_at(index)
-        raft_log.prepare_reset(index, term, then)
-        raft_log.reset(index, term, then)
-        for each in (raft_log, opened(disk.killed(), index)):
-            assert (each.last_index, each.durable_index) == (5, 5)
-            assert each.membership == membership("n1", "n2", index=4)
-            assert each.membership_at(index) == then
+        term, image_members = raft_log.term_at(index), raft_log.membership_at(index)
+        raft_log.prepare_reset(index, term, image_members)
+        raft_log.reset(index, term, image_members)
+        for log in (raft_log, opened(disk.killed(), index)):
+            assert (log.last_index, log.durable_index) == (5, 5)
+            assert log.membership == membership("n1", "n2", index=4)
+            assert log.membership_at(index) == image_members
 
 
-def test_an_image_does_not_rest_on_entries_that_are_not_durable() -> None:
+def test_an_image_that_matches_only_unsynced_entries_resets_the_log() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     add(raft_log, change(1, 1, "n1"))
@@ -394,7 +394,7 @@ def test_an_image_does_not_rest_on_entries_that_are_not_durable() -> None:
     assert opened(disk.killed(), 3).last_index == 3
 
 
-def test_an_image_that_the_log_contradicts_replaces_it() -> None:
+def test_an_image_that_conflicts_with_the_log_replaces_the_log() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 3)
     add(raft_log, change(1, 1, "n1"), entry(2), entry(3, 2), change(4, 2, "n1", "n2"), entry(5, 2))
@@ -405,16 +405,16 @@ def test_an_image_that_the_log_contradicts_replaces_it() -> None:
         raft_log.truncate_after(3)
 
 
-def test_an_image_is_at_a_possible_place() -> None:
+def test_an_image_with_an_impossible_index_or_term_is_refused() -> None:
     raft_log = trimmed(FaultyDisk())
-    for index, term, then in (
+    for index, term, image_members in (
         (0, 0, Membership()),
         (40, 9, Membership()),
         (40, 2, membership("n1", index=41)),
         (2, 1, Membership()),
     ):
         with pytest.raises(ValueError, match="image"):
-            raft_log.prepare_reset(index, term, then)
+            raft_log.prepare_reset(index, term, image_members)
 
 
 def test_a_cancelled_image_leaves_no_trace() -> None:
@@ -430,18 +430,18 @@ def test_a_cancelled_image_leaves_no_trace() -> None:
     wal = [path for path in disk.names if "/wal/" in path]
     for path in wal:
         del disk.names[path]
-    with pytest.raises(LogCorrupt):  # the state is where the state image would have been, but it came there by the log
+    with pytest.raises(LogCorrupt):  # the state reached index 50 through the log, not through the image
         opened(disk, 50)
 
 
 def test_a_reset_without_space_can_be_repeated() -> None:
-    for at in range(1, 12):
+    for change_number in range(1, 12):
         disk = FaultyDisk()
         raft_log = with_term(disk, 3)
         add(raft_log, change(1, 1, "n1"))
         image = (50, 2, membership("n2", index=40))
         raft_log.prepare_reset(*image)
-        disk.plan(at, Fault.NO_SPACE)
+        disk.plan(change_number, Fault.NO_SPACE)
         try:
             raft_log.reset(*image)
         except Refused:
@@ -456,8 +456,8 @@ def test_a_reset_without_space_can_be_repeated() -> None:
 # -- power losses ------------------------------------------------------------------------------------------------------------
 
 
-def test_power_may_fail_at_any_change_while_an_image_is_installed() -> None:
-    """Until `install` returns the old state is there and must find the old members and the old log; from then on the new."""
+def test_installing_an_image_survives_a_power_loss_at_any_step() -> None:
+    """Until the state is replaced, a restart must find the old membership and log. Afterwards, it must find the new ones."""
     old, new = membership("n1", index=2), membership("n1", "n2", index=60)
     state = 0
 
@@ -478,24 +478,24 @@ def test_power_may_fail_at_any_change_while_an_image_is_installed() -> None:
         raft_log.reset(100, 4, new)
         add(raft_log, entry(101, 5))
 
-    seen = set()
-    for what, disk in power_losses(make, install):
+    outcomes = set()
+    for scenario, disk in power_losses(make, install):
         raft_log = opened(disk, state)
         if state == 3:
-            assert (contents(raft_log), raft_log.membership) == ([entry(1), change(2, 1, "n1"), entry(3, 4)], old), what
+            assert (contents(raft_log), raft_log.membership) == ([entry(1), change(2, 1, "n1"), entry(3, 4)], old), scenario
         else:
-            assert (raft_log.base_index, raft_log.base_term, raft_log.membership) == (100, 4, new), what
-            assert contents(raft_log) in ([], [entry(101, 5)]), what
+            assert (raft_log.base_index, raft_log.base_term, raft_log.membership) == (100, 4, new), scenario
+            assert contents(raft_log) in ([], [entry(101, 5)]), scenario
         assert raft_log._base.value.pending is None
         fill(raft_log, 1)
         raft_log.close()
         assert opened(disk, state).membership == raft_log.membership
-        seen.add((state, raft_log.last_index))
-    assert {state for state, _ in seen} == {3, 100}
+        outcomes.add((state, raft_log.last_index))
+    assert {state for state, _ in outcomes} == {3, 100}
 
 
-def test_a_reset_that_was_not_prepared_is_safe_once_it_is_on_record() -> None:
-    """The caller should have prepared it; from the first durable step on it makes no difference."""
+def test_an_unprepared_reset_is_completed_at_restart_once_it_is_recorded() -> None:
+    """Callers should call `prepare_reset` first, but that makes no difference after the first durable step of `reset`."""
 
     def make() -> FaultyDisk:
         disk = FaultyDisk()
@@ -505,17 +505,17 @@ def test_a_reset_that_was_not_prepared_is_safe_once_it_is_on_record() -> None:
         return disk
 
     completed = 0
-    for what, disk in power_losses(make, lambda disk: opened(disk, 2).reset(100, 4, membership("n2", index=9))):
+    for scenario, disk in power_losses(make, lambda disk: opened(disk, 2).reset(100, 4, membership("n2", index=9))):
         base = BaseFile(copy.deepcopy(disk), DIRECTORY, Reserve(FaultyDisk(), DIRECTORY))
         if base.value.pending is not None:
             raft_log = opened(disk, 100)
-            assert (raft_log.base_index, raft_log.last_index, raft_log.membership.index) == (100, 100, 9), what
+            assert (raft_log.base_index, raft_log.last_index, raft_log.membership.index) == (100, 100, 9), scenario
             completed += 1
     assert completed
 
 
 @pytest.mark.full
-def test_power_may_fail_at_any_change_while_the_log_is_trimmed() -> None:
+def test_trimming_survives_a_power_loss_at_any_step() -> None:
     def trim(disk: FaultyDisk) -> None:
         raft_log = opened(disk, 24)
         raft_log.trim(10)
@@ -536,23 +536,24 @@ def test_power_may_fail_at_any_change_while_the_log_is_trimmed() -> None:
         return disk
 
     bases, guarded = set(), 0
-    for what, disk in power_losses(make, trim):
+    for scenario, disk in power_losses(make, trim):
         raft_log = opened(disk, 24)
         bases.add(raft_log.base_index)
-        assert raft_log.last_index == 29, what
-        assert contents(raft_log)[-5:] == [entry(index, 2) for index in range(25, 30)], what
-        assert raft_log.membership == raft_log.membership_at(24) == membership("n1", "n2", index=20), what
+        assert raft_log.last_index == 29, scenario
+        assert contents(raft_log)[-5:] == [entry(index, 2) for index in range(25, 30)], scenario
+        assert raft_log.membership == raft_log.membership_at(24) == membership("n1", "n2", index=20), scenario
         if raft_log.base_index < 20 and raft_log._base.value.membership.index < 20:
-            assert raft_log.membership_at(19) == membership("n1", index=3), what
+            assert raft_log.membership_at(19) == membership("n1", index=3), scenario
         elif raft_log.base_index < 19:
-            with pytest.raises(ValueError, match="cannot cut"):  # the members of 20 were stored because it is committed
+            # The base file has entry 20's members, so it is committed.
+            with pytest.raises(ValueError, match="cannot cut"):
                 raft_log.truncate_after(19)
             guarded += 1
     assert len(bases) > 2
     assert guarded
 
 
-def test_power_may_fail_at_any_change_while_a_conflict_is_cut() -> None:
+def test_truncation_is_atomic_across_a_power_loss() -> None:
     before = [change(1, 1, "n1"), *(entry(index) for index in range(2, 9)), change(9, 1, "n2"), entry(10)]
 
     def make() -> FaultyDisk:
@@ -566,13 +567,13 @@ def test_power_may_fail_at_any_change_while_a_conflict_is_cut() -> None:
         opened(disk, 4).truncate_after(4)
 
     lengths = set()
-    for what, disk in power_losses(make, cut):
+    for scenario, disk in power_losses(make, cut):
         raft_log = opened(disk, 4)
         lengths.add(raft_log.last_index)
-        assert contents(raft_log) == before[: raft_log.last_index], what
+        assert contents(raft_log) == before[: raft_log.last_index], scenario
         assert raft_log.membership == (membership("n2", index=9) if raft_log.last_index == 10 else membership("n1", index=1))
     assert lengths == {4, 10}
 
 
-def test_members_are_named_by_their_seat() -> None:
+def test_a_membership_contains_its_members_names() -> None:
     assert member("n1").name in membership("n1", "n2")

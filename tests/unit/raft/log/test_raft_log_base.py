@@ -1,4 +1,4 @@
-"""The base file: what goes in comes out, and a file that is damaged anywhere is refused."""
+"""The base file: its contents round-trip, and damage at any position is refused."""
 
 from __future__ import annotations
 
@@ -42,23 +42,23 @@ def members_of() -> st.SearchStrategy[Membership]:
 @pytest.mark.full
 @settings(deadline=None)
 @given(members_of(), st.none() | st.builds(Installation, st.integers(1, 2**63), INDEXES, members_of()))
-def test_what_was_saved_is_read_again(now: Membership, pending: Installation | None) -> None:
+def test_the_base_file_round_trips(now: Membership, pending: Installation | None) -> None:
     disk = FaultyDisk()
     opened(disk).save(LogBase(now, pending))
     assert opened(disk.killed()).value == LogBase(now, pending)
 
 
-def test_the_largest_membership_fits() -> None:
+def test_the_largest_membership_fits_in_the_base_file() -> None:
     disk = FaultyDisk()
     address = "h" * (ADDRESS_MAX - 2) + ":1"
-    most = Membership(
+    largest = Membership(
         tuple(Member(f"n{n}" + "x" * 30, str(uuid.UUID(int=n)), address, address, address) for n in range(MEMBERS_MAX)), 7
     )
-    opened(disk).save(LogBase(most, Installation(9, 9, most)))
-    assert opened(disk.killed()).value == LogBase(most, Installation(9, 9, most))
+    opened(disk).save(LogBase(largest, Installation(9, 9, largest)))
+    assert opened(disk.killed()).value == LogBase(largest, Installation(9, 9, largest))
 
 
-def test_there_is_none_in_a_directory_that_is_no_clusters() -> None:
+def test_the_base_file_does_not_exist_until_it_is_saved() -> None:
     disk = FaultyDisk()
     file = opened(disk)
     assert (file.exists, file.value) == (False, LogBase())
@@ -67,43 +67,43 @@ def test_there_is_none_in_a_directory_that_is_no_clusters() -> None:
     assert opened(disk).exists
 
 
-def test_damage_anywhere_is_refused() -> None:
+def test_any_damage_to_the_base_file_is_refused() -> None:
     disk = FaultyDisk()
     opened(disk).save(FULL)
-    whole = bytes(disk.names[PATH].cached)
-    for at in range(len(whole)):
-        for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]):
+    intact = bytes(disk.names[PATH].cached)
+    for offset in range(len(intact)):
+        for damaged in (intact[:offset], intact[:offset] + bytes([intact[offset] ^ 1 << offset % 8]) + intact[offset + 1 :]):
             disk.names[PATH].cached[:] = damaged
             with pytest.raises(LogCorrupt, match="add it again"):
                 opened(disk)
-    for damaged in (whole + b"\0", whole + whole, whole + bytes(1 << 20)):
+    for damaged in (intact + b"\0", intact + intact, intact + bytes(1 << 20)):
         disk.names[PATH].cached[:] = damaged
         with pytest.raises(LogCorrupt, match="cannot be read"):
             opened(disk)
-    disk.names[PATH].cached[:] = whole
+    disk.names[PATH].cached[:] = intact
     assert opened(disk).value == FULL
 
 
-def test_what_was_read_stays_after_a_kill_and_a_power_loss() -> None:
-    """Entries are trimmed because the file has what they say, so it must not go back to what it was."""
+def test_a_base_file_read_after_a_kill_survives_a_later_power_loss() -> None:
+    """Membership entries are trimmed once the base file has their contents, so the file must never revert."""
     later = LogBase(membership("n1", "n2", index=20))
-    seen = set()
-    for at in range(1, 5):
+    indexes = set()
+    for change_number in range(1, 5):
         disk = FaultyDisk()
         file = opened(disk)
         file.save(FULL)
-        disk.plan(at, Fault.POWER)
+        disk.plan(change_number, Fault.POWER)
         with contextlib.suppress(PowerLoss):
             file.save(later)
         killed = disk.killed()
-        read = opened(killed).value
-        seen.add(read.membership.index)
+        loaded = opened(killed).value
+        indexes.add(loaded.membership.index)
         for seed in range(8):
-            assert opened(copy.deepcopy(killed).rebooted(random.Random(seed))).value == read, (at, seed)
-    assert seen == {4, 20}
+            assert opened(copy.deepcopy(killed).rebooted(random.Random(seed))).value == loaded, (change_number, seed)
+    assert indexes == {4, 20}
 
 
-def test_members_without_space_are_refused_and_tried_again() -> None:
+def test_saving_the_base_file_on_a_full_disk_is_refused_and_can_be_retried() -> None:
     disk = FaultyDisk()
     file = opened(disk)
     disk.remove(f"{DIRECTORY}/reserve")
@@ -115,7 +115,7 @@ def test_members_without_space_are_refused_and_tried_again() -> None:
     assert file.value == opened(disk.killed()).value == FULL
 
 
-def test_after_another_failure_nothing_is_saved_any_more() -> None:
+def test_after_a_failed_sync_all_saves_of_the_base_file_fail() -> None:
     disk = FaultyDisk()
     file = opened(disk)
     disk.plan(2, Fault.SYNC_FAILS)

@@ -1,4 +1,4 @@
-"""A node whose disk is really full: it can vote and forget old entries, which is how a cluster gets out of it."""
+"""A node with a full disk can still vote and trim its log, which lets the cluster recover."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def test_a_node_on_a_full_disk_votes_and_trims(small_disk: Path) -> None:
 
 
 @pytest.mark.needs("namespaces")
-def test_without_the_reserve_the_vote_could_not_be_saved(small_disk: Path) -> None:
-    """What the file is there for."""
+def test_without_the_reserve_file_a_vote_cannot_be_saved_on_a_full_disk(small_disk: Path) -> None:
+    """This is the reason for the reserve file."""
     disk, path = RealDisk(), str(small_disk)
     file = HardStateFile(disk, path)
     fill_up(small_disk)
@@ -80,7 +80,7 @@ def test_without_the_reserve_the_vote_could_not_be_saved(small_disk: Path) -> No
         file.save(HardState(1, "n1"))
 
 
-def test_the_space_is_taken_back_as_soon_as_there_is_some() -> None:
+def test_the_reserve_file_is_recreated_after_it_was_used() -> None:
     disk = FaultyDisk()
     reserve = Reserve(disk, DIRECTORY)
     reserve.replace("file", b"one")
@@ -94,18 +94,18 @@ def test_the_space_is_taken_back_as_soon_as_there_is_some() -> None:
 
 
 def test_a_vote_is_saved_although_the_first_attempt_found_no_space() -> None:
-    for at in range(1, 5):
+    for change_number in range(1, 5):
         disk = FaultyDisk()
         raft_log = opened(disk)
-        disk.plan(at, Fault.NO_SPACE)
+        disk.plan(change_number, Fault.NO_SPACE)
         raft_log.save_vote(3, "n2")
         add(raft_log, entry(1, 3))
         raft_log = opened(disk.killed(), 1)
         assert (raft_log.term, raft_log.voted_for) == (3, "n2")
 
 
-def test_a_vote_that_is_read_on_a_full_disk_is_settled_all_the_same() -> None:
-    """The process was killed before the new name was durable. The next one cannot write, and yet power may fail after it."""
+def test_a_vote_read_on_a_full_disk_survives_a_later_power_loss() -> None:
+    """A process is killed before its rename is durable. Its successor cannot write, but must still make the vote durable."""
 
     class Full(FaultyDisk):
         def open(self, path: str, *, create: bool = False) -> int:
@@ -116,19 +116,22 @@ def test_a_vote_that_is_read_on_a_full_disk_is_settled_all_the_same() -> None:
         def write_durable(self, fd: int, data: bytes, offset: int) -> None:
             raise OSError(errno.ENOSPC, "no space left on device")
 
-    for at in range(1, 8):
+    for change_number in range(1, 8):
         disk = FaultyDisk()
         file = HardStateFile(disk, DIRECTORY)
-        disk.plan(at, Fault.POWER)
+        disk.plan(change_number, Fault.POWER)
         with contextlib.suppress(PowerLoss):
             file.save(HardState(5, "n2"))
         full = Full()
         full.names, full.history = dict(disk.names), [*map(dict, disk.history)]
         for names in (full.names, *full.history):
             names.pop(f"{DIRECTORY}/reserve", None)
-        read = HardStateFile(full, DIRECTORY).state
+        loaded = HardStateFile(full, DIRECTORY).state
         for seed in range(8):
-            assert HardStateFile(copy.deepcopy(full).rebooted(random.Random(seed)), DIRECTORY).state == read, (at, seed)
+            assert HardStateFile(copy.deepcopy(full).rebooted(random.Random(seed)), DIRECTORY).state == loaded, (
+                change_number,
+                seed,
+            )
 
 
 def test_a_node_starts_without_space_for_a_reserve() -> None:

@@ -1,4 +1,4 @@
-"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this log (docs/internals/raft.md lists them all)."""
+"""Hazards E4 to E9 of stock pysyncobj do not occur with this log. docs/internals/raft.md lists all hazards."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.raft.raft_log_harness import (
 
 
 def node(disk: FaultyDisk, entries: int) -> RaftLog:
-    """A log with that many entries, one sync each, the third of which sets the members."""
+    """Return a log with `entries` entries, each synced separately. The third is a membership change."""
     raft_log = opened(disk)
     raft_log.save_vote(2, "n1")
     add(raft_log, entry(1), entry(2), change(3, 1, "n1", "n2"))
@@ -43,7 +43,7 @@ def wal_files(disk: FaultyDisk) -> list[MemoryFile]:
 
 
 def test_e4_a_clean_restart_after_compaction_loses_nothing() -> None:
-    """Stock: with a log file and no dump file, compaction trims the file, and 200 acknowledged entries are 0."""
+    """In stock pysyncobj without a dump file, compaction trims the log file, and a restart loses all 200 entries."""
     disk = FaultyDisk()
     raft_log = node(disk, 200)
     raft_log.trim(150)
@@ -54,7 +54,7 @@ def test_e4_a_clean_restart_after_compaction_loses_nothing() -> None:
     assert raft_log.membership == membership("n1", "n2", index=3)
 
 
-def test_e4_a_log_that_lacks_what_the_state_needs_is_refused() -> None:
+def test_e4_a_gap_between_the_state_and_the_log_is_refused() -> None:
     disk = FaultyDisk()
     raft_log = node(disk, 200)
     raft_log.trim(150)
@@ -64,7 +64,7 @@ def test_e4_a_log_that_lacks_what_the_state_needs_is_refused() -> None:
 
 
 def test_e5_a_state_ahead_of_the_log_never_clears_the_log() -> None:
-    """Stock: acknowledged to 101, dump and log differ after a crash, the log is cleared and the log ends at 51."""
+    """Stock pysyncobj clears the log if it differs from the dump after a crash: of 101 acknowledged entries, 51 remain."""
     disk = FaultyDisk()
     node(disk, 51).close()
     before = {path: bytes(file.cached) for path, file in disk.names.items() if path.endswith(".wal")}
@@ -83,7 +83,7 @@ def test_e5_a_state_behind_the_log_replays_the_rest() -> None:
 
 @pytest.mark.full
 def test_e6_a_kill_during_compaction_loses_nothing() -> None:
-    """Stock: 28 of 30 kills lost entries, because the file is cleared and written again."""
+    """Stock pysyncobj lost entries in 28 of 30 kills, because it clears and rewrites the file."""
 
     def make() -> FaultyDisk:
         disk = FaultyDisk()
@@ -98,17 +98,17 @@ def test_e6_a_kill_during_compaction_loses_nothing() -> None:
         opened(disk, 30).trim(30)
 
     bases = set()
-    for what, disk in power_losses(make, compact):
+    for scenario, disk in power_losses(make, compact):
         raft_log = opened(disk, 30)
-        assert contents(raft_log)[-10:] == expected(31, 40), what
-        assert raft_log.membership == membership("n1", "n2", index=3), what
+        assert contents(raft_log)[-10:] == expected(31, 40), scenario
+        assert raft_log.membership == membership("n1", "n2", index=3), scenario
         bases.add(raft_log.base_index)
     assert len(bases) > 1
 
 
 @pytest.mark.parametrize("start", [0, 4096 - 512, 4096])
 def test_e7_a_zeroed_sector_of_an_acknowledged_entry_is_refused(start: int) -> None:
-    """Stock: a zeroed page crashes the constructor, a half-written record opens silently."""
+    """In stock pysyncobj, a zeroed page crashes the constructor, and a half-written record goes unnoticed."""
     disk = FaultyDisk()
     node(disk, 30).close()
     for data in (wal_files(disk)[0].cached, wal_files(disk)[0].durable):
@@ -119,17 +119,20 @@ def test_e7_a_zeroed_sector_of_an_acknowledged_entry_is_refused(start: int) -> N
 
 @pytest.mark.full
 def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
-    """Stock: opens silently. Here: refused, or (in the last record, where it looks like a write that did not finish) cut; and
-    when the state already holds that record, refused all the same."""
+    """Stock pysyncobj does not notice flipped bits.
+
+    This log refuses them, except in the last record, which it truncates like a torn write. If the state has already applied
+    that record, the log is refused too.
+    """
     origin = FaultyDisk()
     node(origin, 12).close()
     written = [entry(1), entry(2), change(3, 1, "n1", "n2"), *expected(4, 12)]
-    cut = 0
+    truncations = 0
     for number, file in enumerate(wal_files(origin)):
-        for at in range(0, len(bytes(file.cached).rstrip(b"\0")), 7):
+        for offset in range(0, len(bytes(file.cached).rstrip(b"\0")), 7):
             disk = copy.deepcopy(origin)
             for data in (wal_files(disk)[number].cached, wal_files(disk)[number].durable):
-                data[at] ^= 1 << at % 8
+                data[offset] ^= 1 << offset % 8
             with pytest.raises(LogCorrupt):
                 opened(copy.deepcopy(disk), 12)
             try:
@@ -137,11 +140,11 @@ def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
             except LogCorrupt:
                 continue
             assert contents(raft_log) == written[:-1]
-            cut += 1
-    assert cut > 5
+            truncations += 1
+    assert truncations > 5
 
 
-def test_e7_a_torn_batch_is_cut_to_a_prefix_that_was_never_acknowledged() -> None:
+def test_e7_a_torn_unacknowledged_batch_is_truncated_to_a_prefix() -> None:
     for seed in range(60):
         disk = FaultyDisk()
         raft_log = node(disk, 10)
@@ -151,12 +154,12 @@ def test_e7_a_torn_batch_is_cut_to_a_prefix_that_was_never_acknowledged() -> Non
         with pytest.raises(PowerLoss):
             raft_log.sync()
         raft_log = opened(disk.rebooted(random.Random(seed)), 10)
-        found = list(raft_log.entries(11, 1 << 20))
-        assert found == batch[: len(found)], seed
+        recovered = list(raft_log.entries(11, 1 << 20))
+        assert recovered == batch[: len(recovered)], seed
 
 
 def test_e8_a_vote_is_never_cast_twice() -> None:
-    """Stock: the file of term and vote is renamed without fsync; emptied by a power loss, it makes a second vote in term 7."""
+    """Stock pysyncobj renames its vote file without fsync. If a power loss empties the file, the node votes twice in a term."""
 
     def make() -> FaultyDisk:
         disk = FaultyDisk()
@@ -176,19 +179,19 @@ def test_e8_a_vote_is_never_cast_twice() -> None:
         answered.append("n3")
         fill(raft_log, 1)
 
-    for what, disk in power_losses(make, vote):
+    for scenario, disk in power_losses(make, vote):
         raft_log = opened(disk)
         if answered == ["n2"]:
-            assert (raft_log.term, raft_log.voted_for) in ((7, "n2"), (8, "n3")), what
+            assert (raft_log.term, raft_log.voted_for) in ((7, "n2"), (8, "n3")), scenario
         elif answered:
-            assert (raft_log.term, raft_log.voted_for) == (8, "n3"), what
+            assert (raft_log.term, raft_log.voted_for) == (8, "n3"), scenario
         with pytest.raises(ValueError, match="take back"):
             raft_log.save_vote(raft_log.term if raft_log.voted_for else 6, "n1")
 
 
 @pytest.mark.parametrize("damage", ["empty", "missing", "flipped", "old"])
-def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
-    """Stock: an unreadable file becomes term 0 without a vote, silently."""
+def test_e8_a_lost_or_damaged_vote_prevents_the_node_from_starting(damage: str) -> None:
+    """Stock pysyncobj silently treats an unreadable file as term 0 without a vote."""
     disk = FaultyDisk()
     raft_log = opened(disk)
     raft_log.save_vote(1, "n2")
@@ -209,7 +212,7 @@ def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
         opened(disk, 20)
 
 
-def test_e9_entries_that_are_not_durable_are_not_counted() -> None:
+def test_e9_unsynced_entries_do_not_advance_the_durable_index() -> None:
     disk = FaultyDisk()
     raft_log = node(disk, 10)
     raft_log.append([entry(11, 2)])

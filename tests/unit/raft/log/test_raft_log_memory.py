@@ -1,4 +1,4 @@
-"""What the log keeps in memory, against plain lists: the tail of the log and the terms."""
+"""The log's in-memory structures, `Tail` and `TermIndex`, compared with plain lists."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ STEPS = st.lists(
 
 @pytest.mark.full
 @given(STEPS, st.integers(0, 2000))
-@example([("append", [0] * 11 + [900]), ("truncate", 8)], 0)  # what was cut off at the front stayed, and was most of it
+@example([("append", [0] * 11 + [900]), ("truncate", 8)], 0)  # regression: evicted entries stayed in the list
 def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, object]], bytes_max: int) -> None:
     tail, model, base = Tail(BOUND, 1), list[LogEntry](), 0
     for step, value in steps:
         last = base + len(model)
         if step == "append":
             assert isinstance(value, list)
-            more = [entry(last + 1 + i, size) for i, size in enumerate(value)]
-            tail.append(more)
-            model += more
+            batch = [entry(last + 1 + i, size) for i, size in enumerate(value)]
+            tail.append(batch)
+            model += batch
         elif step == "truncate":
             assert isinstance(value, int)
             del model[max(len(model) - value, 0) :]
@@ -52,15 +52,15 @@ def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, objec
         assert tail.size_bytes <= BOUND
         assert len(tail._entries) <= (last + 1 - tail.first) * 4 / 3 + 1
         for first in range(tail.first, last + 1):
-            found = tail.read(first, last, bytes_max)
-            assert list(found) == model[first - base - 1 :][: len(found)]
-            sizes = [record_size(len(each.payload)) for each in found]
-            assert len(found) == 1 or sum(sizes) <= bytes_max
-            if found[-1].index < last:
-                assert sum(sizes) + record_size(len(model[found[-1].index - base].payload)) > bytes_max
+            entries = tail.read(first, last, bytes_max)
+            assert list(entries) == model[first - base - 1 :][: len(entries)]
+            sizes = [record_size(len(log_entry.payload)) for log_entry in entries]
+            assert len(entries) == 1 or sum(sizes) <= bytes_max
+            if entries[-1].index < last:
+                assert sum(sizes) + record_size(len(model[entries[-1].index - base].payload)) > bytes_max
 
 
-def test_the_tail_keeps_what_it_can() -> None:
+def test_the_tail_evicts_only_as_much_as_its_bound_requires() -> None:
     tail = Tail(BOUND, 1)
     tail.append([entry(index, 100) for index in range(1, 101)])
     assert tail.first == 100 - BOUND // 300 + 1
@@ -70,7 +70,7 @@ def test_the_tail_keeps_what_it_can() -> None:
 
 @pytest.mark.full
 @given(st.lists(st.integers(0, 2), max_size=40), st.integers(0, 5), st.data())
-def test_terms_are_those_of_the_entries(rises: list[int], base: int, data: st.DataObject) -> None:
+def test_the_term_index_matches_the_terms_of_the_entries(rises: list[int], base: int, data: st.DataObject) -> None:
     terms, model = TermIndex(base, 3), [3]
     for index, rise in enumerate(rises, base + 1):
         model.append(model[-1] + max(rise - 1, 0))
@@ -90,7 +90,7 @@ def test_terms_are_those_of_the_entries(rises: list[int], base: int, data: st.Da
 
 
 @pytest.mark.parametrize("size", [0, 1, 7, 8, 100])
-def test_reading_counts_what_a_log_would_hold(size: int) -> None:
+def test_a_tail_read_is_limited_by_the_size_of_records_on_disk(size: int) -> None:
     tail = Tail(1 << 20, 1)
     tail.append([entry(index, size) for index in range(1, 10)])
     assert len(tail.read(1, 9, 4 * record_size(size))) == 4

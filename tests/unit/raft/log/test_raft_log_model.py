@@ -1,11 +1,11 @@
-"""The log against a model that is a list, with faults of the disk at random moments, found and shrunk by Hypothesis.
+"""Hypothesis compares the log with a list model, with disk faults at random moments.
 
-The model knows what the log holds since it last began anew and how much of that was synced. When a fault ends the process, it
-knows what may be found afterwards: what was there before the operation, what the operation makes, or, of a sync, a prefix. The
-state machine is an index that only grows and is always durable: the log must never make it unusable.
+The model has all entries since the log's last reset, and knows how many of them were synced. When a fault ends the process, it
+allows the outcome from before the operation, the one from after it, or, for a sync, any prefix. The state machine is an index
+that only grows and is always durable. The log must never make it unusable.
 
-What a cluster rules out is not tried: of one index and term there is one history. So entries have even terms, and images of
-another history have odd ones; and a state never comes to the place of such a state image by the log.
+Situations that Raft rules out are not generated: an index and a term identify one history. So entries have even terms, images
+of another history have odd terms, and the state never reaches the index of such an image through the log.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.unit.raft.raft_log_harness import OPTIONS as USUAL
 from tests.unit.raft.raft_log_harness import change, entry, membership, opened
 
 NAMES = ("n1", "n2", "n3")
-NOBODY = Membership()
+NO_MEMBERS = Membership()
 KIND_LISTS = st.lists(st.sampled_from(["data", "data", "data", "no-op", "members"]), min_size=1, max_size=6)
 SMALL = FIRST_RECORD + 160  # one or two entries in a segment, so that there is something to trim
 OPTIONS = replace(USUAL, wal=WalOptions(SMALL, SMALL))
@@ -41,10 +41,10 @@ OPTIONS = replace(USUAL, wal=WalOptions(SMALL, SMALL))
 
 @dataclass(frozen=True)
 class Model:
-    start: int = 0  # the log began after this entry,
+    start: int = 0  # the log began after this index
     start_term: int = 0
-    start_members: Membership = NOBODY
-    history: tuple[LogEntry, ...] = ()  # what followed, trimmed entries included
+    start_members: Membership = NO_MEMBERS
+    history: tuple[LogEntry, ...] = ()  # the entries after `start`, including trimmed ones
     durable: int = 0
     trimmed: int = 0  # the log may begin anywhere up to here
     term: int = 0
@@ -59,9 +59,9 @@ class Model:
         return self.history[index - self.start - 1].term if index > self.start else self.start_term
 
     def members_at(self, index: int) -> Membership:
-        for each in reversed(self.history[: index - self.start]):
-            if each.kind == MEMBERSHIP:
-                return members.decode(each.payload, each.index)
+        for log_entry in reversed(self.history[: index - self.start]):
+            if log_entry.kind == MEMBERSHIP:
+                return members.decode(log_entry.payload, log_entry.index)
         return self.start_members
 
     def cut(self, index: int) -> Model:
@@ -73,23 +73,25 @@ class Model:
     def synced(self) -> Model:
         return replace(self, durable=self.last)
 
-    def installed(self, index: int, term: int, then: Membership) -> Model:
+    def installed(self, index: int, term: int, image_members: Membership) -> Model:
         state = replace(self, state=index)
         if self.start <= index <= self.durable and self.term_at(index) == term:
             return state
-        return replace(state, start=index, start_term=term, start_members=then, history=(), durable=index, trimmed=index)
+        return replace(
+            state, start=index, start_term=term, start_members=image_members, history=(), durable=index, trimmed=index
+        )
 
     def differs(self, raft_log: RaftLog) -> str:
-        """In what the log is not as the model says; empty when it is."""
+        """Describe how the log differs from the model, or return an empty string if they match."""
         base = raft_log.base_index
         if not self.start <= base <= max(self.start, self.trimmed):
             return f"it begins after {base}"
-        held = self.history[base - self.start :]
-        found: list[LogEntry] = []
-        while more := raft_log.entries(base + 1 + len(found), 300):
-            found += more
-        if tuple(found) != held:
-            return f"it holds {found}"
+        expected = self.history[base - self.start :]
+        actual: list[LogEntry] = []
+        while batch := raft_log.entries(base + 1 + len(actual), 300):
+            actual += batch
+        if tuple(actual) != expected:
+            return f"it holds {actual}"
         if (raft_log.term, raft_log.voted_for) != (self.term, self.vote):
             return f"term and vote are {raft_log.term}, {raft_log.voted_for}"
         if (raft_log.last_index, raft_log.durable_index, raft_log.last_term) != (
@@ -118,7 +120,10 @@ class RaftLogMachine(RuleBasedStateMachine):
         self.write(["data"] * count, 1)
 
     def attempt(self, action: Callable[[], object], refused: Model, *outcomes: Model) -> None:
-        """Do it; `refused` holds when the log refuses, the last outcome when it succeeds, any after a crash."""
+        """Run `action` and update the model.
+
+        The model becomes `refused` if the log refuses, the last of `outcomes` on success, and any of them after a crash.
+        """
         try:
             action()
         except Refused:
@@ -129,7 +134,7 @@ class RaftLogMachine(RuleBasedStateMachine):
             self.model = outcomes[-1]
 
     def crash(self, *outcomes: Model) -> None:
-        """The process is gone; the next one must find one of these, also when its own start is interrupted."""
+        """Simulate a crash. The reopened log must match one of `outcomes`, even if the restart itself is interrupted."""
         states = {outcome.state for outcome in outcomes}
         assert len(states) == 1
         (state,) = states
@@ -141,10 +146,10 @@ class RaftLogMachine(RuleBasedStateMachine):
             self.reboot()
             self.raft_log = opened(self.disk, state, OPTIONS)
         self.disk.plan(0, Fault.POWER)
-        found = [outcome.crashed() for outcome in outcomes]
-        wrong = [outcome.differs(self.raft_log) for outcome in found]
-        assert "" in wrong, wrong
-        self.model = found[wrong.index("")]
+        candidates = [outcome.crashed() for outcome in outcomes]
+        differences = [outcome.differs(self.raft_log) for outcome in candidates]
+        assert "" in differences, differences
+        self.model = candidates[differences.index("")]
 
     def reboot(self) -> None:
         self.disk = self.disk.killed() if self.rng.random() < 0.4 else copy.deepcopy(self.disk).rebooted(self.rng)
@@ -189,7 +194,7 @@ class RaftLogMachine(RuleBasedStateMachine):
 
     @rule(kinds=KIND_LISTS, count=st.integers(1, 3))
     def write(self, kinds: list[str], count: int) -> None:
-        """Each in a sync of its own: what there is to trim, to cut and to replace."""
+        """Append entries with one sync each, so that other rules have something to trim, truncate and replace."""
         raft_log = self.raft_log
         for kind in kinds:
             if self.raft_log is not raft_log:
@@ -227,21 +232,21 @@ class RaftLogMachine(RuleBasedStateMachine):
         model, raft_log = self.model, self.raft_log
         index = model.state + ahead
         if agree and index <= model.last:
-            term, then = model.term_at(index), model.members_at(index)
+            term, image_members = model.term_at(index), model.members_at(index)
         else:
-            term, then = model.term - 1, membership(*NAMES[:count], index=index - ahead // 2)
-        place = (index, term, then)
+            term, image_members = model.term - 1, membership(*NAMES[:count], index=index - ahead // 2)
+        image = (index, term, image_members)
         if ending != "install":
-            self.attempt(lambda: raft_log.prepare_reset(*place), model, model)
+            self.attempt(lambda: raft_log.prepare_reset(*image), model, model)
             if ending == "cancel" and self.raft_log is raft_log:
                 self.attempt(raft_log.cancel_reset, model, model)
             return
-        installed = model.installed(*place)
-        self.attempt(lambda: raft_log.prepare_reset(*place), model, model)
-        if self.raft_log is not raft_log or raft_log._base.value.pending != Installation(*place):
+        installed = model.installed(*image)
+        self.attempt(lambda: raft_log.prepare_reset(*image), model, model)
+        if self.raft_log is not raft_log or raft_log._base.value.pending != Installation(*image):
             return
         for _ in range(3):
-            self.attempt(lambda: raft_log.reset(*place), model, installed)
+            self.attempt(lambda: raft_log.reset(*image), model, installed)
             if self.model is not model:
                 return
         raise AssertionError("a reset must succeed once there is space")
@@ -262,7 +267,7 @@ class RaftLogMachine(RuleBasedStateMachine):
         self.crash(self.model)
 
     @invariant()
-    def the_raft_log_is_as_the_model_says(self) -> None:
+    def the_raft_log_matches_the_model(self) -> None:
         assert self.model.differs(self.raft_log) == ""
         assert self.raft_log.dirty == (self.model.last > self.model.durable)
         assert self.raft_log._tail.size_bytes <= OPTIONS.tail_bytes

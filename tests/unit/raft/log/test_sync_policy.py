@@ -1,4 +1,4 @@
-"""Where syncs run: on the loop while the disk is fast, beside it when it is not."""
+"""Syncs run on the event loop while the disk is fast, and in a thread otherwise."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def after(*syncs: tuple[float, int]) -> AdaptivePolicy:
     return policy
 
 
-def test_it_starts_in_the_thread_until_the_disk_has_shown_itself() -> None:
+def test_syncs_run_in_a_thread_until_the_disk_has_proved_fast() -> None:
     assert not AdaptivePolicy().inline(100)
     assert after((FAST, 50)).inline(100)
 
@@ -25,11 +25,11 @@ def test_a_slow_disk_moves_the_syncs_to_the_thread_and_a_fast_one_back() -> None
     assert after((FAST, 50), (SLOW, 5), (FAST, 50)).inline(100)
 
 
-def test_one_hiccup_changes_nothing() -> None:
+def test_one_slow_sync_does_not_move_syncs_to_the_thread() -> None:
     assert after((FAST, 50), (SLOW, 1)).inline(100)
 
 
-def test_between_the_thresholds_it_stays_where_it_is() -> None:
+def test_the_sync_policy_keeps_its_mode_between_the_thresholds() -> None:
     assert after((FAST, 50), (0.00085, 200)).inline(100)
     assert not after((SLOW, 50), (0.00085, 200)).inline(100)
 
@@ -38,7 +38,7 @@ def test_large_batches_never_run_on_the_loop() -> None:
     assert not after((FAST, 50)).inline(1 << 20)
 
 
-def test_an_idle_loop_takes_longer_syncs_but_not_slow_or_large_ones() -> None:
+def test_an_idle_loop_runs_moderately_slow_small_syncs_inline() -> None:
     policy = after((0.003, 100))
     assert policy.inline(100, idle=True)
     assert not policy.inline(100)

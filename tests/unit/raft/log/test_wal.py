@@ -30,8 +30,8 @@ def entry(index: int, term: int = 1, size: int = 40) -> LogEntry:
 def fill(wal: Wal, count: int, term: int = 1, size: int = 40) -> list[LogEntry]:
     """Append and sync one by one."""
     entries = [entry(index, term, size) for index in range(wal.last_index + 1, wal.last_index + 1 + count)]
-    for each in entries:
-        wal.append([each])
+    for log_entry in entries:
+        wal.append([log_entry])
         wal.sync()
     return entries
 
@@ -51,8 +51,8 @@ def test_a_new_log_is_empty() -> None:
     assert wal.term_at(0) == 0
 
 
-def test_what_was_synced_is_there_again(tmp_path: Path) -> None:
-    """On the real file system, over several segments, with payloads of all alignments and empty ones."""
+def test_synced_entries_survive_reopening(tmp_path: Path) -> None:
+    """Uses the real file system and several segments, with empty payloads and payloads of every alignment."""
     options = WalOptions(segment_bytes=FIRST_RECORD + 4096, first_segment_bytes=FIRST_RECORD + 2048)
     wal = Wal.open(tmp_path / "wal", options)
     entries = [entry(i, 1 + i // 50, i % 97) for i in range(1, 301)]
@@ -64,7 +64,7 @@ def test_what_was_synced_is_there_again(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path / "wal", options)
     assert contents(wal) == entries
     assert wal.durable_index == 300
-    assert wal.size_bytes == sum(record_size(len(each.payload)) for each in entries)
+    assert wal.size_bytes == sum(record_size(len(log_entry.payload)) for log_entry in entries)
     wal.close()
 
 
@@ -80,21 +80,25 @@ def test_unsynced_entries_can_be_read_but_do_not_survive() -> None:
     assert contents(opened(disk)) == first
 
 
-def test_read_stops_at_the_bytes_asked_for_but_gives_at_least_one() -> None:
+def test_read_respects_its_byte_limit_but_returns_at_least_one_entry() -> None:
     wal = opened(FaultyDisk())
     fill(wal, 30)
-    one = record_size(40)
+    record_bytes = record_size(40)
     for first in range(1, 31):
-        assert [each.index for each in wal.read(first, 30, 0)] == [first]
-        assert [each.index for each in wal.read(first, 30, 3 * one)] == list(range(first, min(first + 3, 31)))
-        assert [each.index for each in wal.read(first, 30, 4 * one - 1)] == list(range(first, min(first + 3, 31)))
+        assert [log_entry.index for log_entry in wal.read(first, 30, 0)] == [first]
+        assert [log_entry.index for log_entry in wal.read(first, 30, 3 * record_bytes)] == list(
+            range(first, min(first + 3, 31))
+        )
+        assert [log_entry.index for log_entry in wal.read(first, 30, 4 * record_bytes - 1)] == list(
+            range(first, min(first + 3, 31))
+        )
     with pytest.raises(ValueError, match="not in the log"):
         wal.read(0, 3)
     with pytest.raises(ValueError, match="not in the log"):
         wal.read(30, 31)
 
 
-def test_entries_must_continue_the_log() -> None:
+def test_append_refuses_an_index_gap_and_an_oversized_entry() -> None:
     wal = opened(FaultyDisk())
     with pytest.raises(ValueError, match="does not continue"):
         wal.append([entry(2)])
@@ -139,8 +143,8 @@ def test_trim_removes_whole_segments_and_recycles_one() -> None:
     assert contents(wal) == [*entries, *more][first - 1 :]
 
 
-def test_a_trimmed_segment_is_used_again_and_its_old_records_are_not_seen() -> None:
-    """The log goes round the same two files, whose tails are full of records of an earlier life."""
+def test_a_recycled_segment_does_not_expose_its_old_records() -> None:
+    """The log alternates between two files, whose tails still contain records from their previous use."""
     disk = FaultyDisk()
     size = 8 * FIRST_RECORD
     wal = opened(disk, WalOptions(segment_bytes=size, first_segment_bytes=size))
@@ -148,17 +152,21 @@ def test_a_trimmed_segment_is_used_again_and_its_old_records_are_not_seen() -> N
         fill(wal, 1, size=1000)
         wal.trim(wal.last_index)
         first, last = wal.first_index, wal.last_index
-        again = opened(disk.killed())
-        assert (again.first_index, again.last_index) == (first, last)
-        assert contents(again) == [entry(index, 1, 1000) for index in range(first, last + 1)]
+        reopened = opened(disk.killed())
+        assert (reopened.first_index, reopened.last_index) == (first, last)
+        assert contents(reopened) == [entry(index, 1, 1000) for index in range(first, last + 1)]
     assert len(disk.names) <= 2
     assert max(int(name.removesuffix(".spare")) for name in disk.list(DIRECTORY) if name.endswith(".spare")) > 2
-    assert sum(1 for _, at, count in disk.writes if at == 0 and count == size) == 2, "two files were ever filled with zeros"
+    assert sum(1 for _, offset, count in disk.writes if offset == 0 and count == size) == 2, (
+        "two files were ever filled with zeros"
+    )
 
 
-def test_a_recycled_file_does_not_bring_back_what_was_cut() -> None:
-    """The file of a cut segment comes back in the same place: its records have the right indexes and sizes, at the right
-    offsets, and only their tags tell that they are of another life."""
+def test_a_recycled_segment_does_not_resurrect_truncated_entries() -> None:
+    """The file of a truncated segment is reused at the same position in the log.
+
+    Its old records have the right indexes, sizes and offsets, so only their tags identify them as stale.
+    """
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 6)
@@ -166,15 +174,17 @@ def test_a_recycled_file_does_not_bring_back_what_was_cut() -> None:
     for term in (2, 3, 4, 5):
         wal.truncate_suffix(0)
         assert contents(opened(disk.killed())) == []
-        kept = fill(wal, 2, term=term)
-        assert contents(opened(disk.killed())) == kept
+        entries = fill(wal, 2, term=term)
+        assert contents(opened(disk.killed())) == entries
         fill(wal, 4, term=term)
     assert any(file is old for file in disk.names.values()), "the first file is still in use"
 
 
-def test_a_segment_made_by_a_process_that_died_is_durable_before_it_is_used() -> None:
-    """The process dies between giving the new segment its name and making that durable. The next one sees the name in the
-    cache, and acknowledges entries in the segment; then the power goes."""
+def test_a_segment_left_by_a_killed_process_is_made_durable_before_use() -> None:
+    """The process dies after it renames the new segment, but before it syncs the directory.
+
+    The next process sees the cached name and acknowledges entries in that segment. Then the power fails.
+    """
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 6)
@@ -183,46 +193,46 @@ def test_a_segment_made_by_a_process_that_died_is_durable_before_it_is_used() ->
         wal.truncate_suffix(4)
     disk = disk.killed()
     wal = opened(disk)
-    kept = [*contents(wal), *fill(wal, 1, term=2)]
-    assert len(kept) == 5
+    entries = [*contents(wal), *fill(wal, 1, term=2)]
+    assert len(entries) == 5
     for seed in range(10):
         copy = disk.killed()
-        assert contents(opened(copy.rebooted(random.Random(seed)))) == kept
+        assert contents(opened(copy.rebooted(random.Random(seed)))) == entries
 
 
 @pytest.mark.parametrize("cut", range(21))
-def test_truncate_suffix_forgets_what_follows_for_good(cut: int) -> None:
+def test_truncate_suffix_permanently_removes_the_later_entries(cut: int) -> None:
     disk = FaultyDisk()
     wal = opened(disk)
-    kept = fill(wal, 20)[:cut]
+    entries = fill(wal, 20)[:cut]
     wal.truncate_suffix(cut)
     assert (wal.last_index, wal.durable_index) == (cut, cut)
-    assert contents(wal) == kept
+    assert contents(wal) == entries
     wal.close()
     wal = opened(disk)
-    assert contents(wal) == kept
+    assert contents(wal) == entries
     new = fill(wal, 3, term=2)  # the same sizes as the old ones: only the tag tells them apart
     wal.close()
     wal = opened(disk)
-    assert contents(wal) == [*kept, *new]
+    assert contents(wal) == [*entries, *new]
     assert wal.term_at(cut) == (1 if cut else 0)
 
 
-def test_truncate_suffix_of_unsynced_entries_touches_no_disk() -> None:
+def test_truncate_suffix_of_unsynced_entries_writes_nothing() -> None:
     disk = FaultyDisk()
     wal = opened(disk)
-    kept = fill(wal, 2)
+    entries = fill(wal, 2)
     wal.append([entry(3), entry(4), entry(5)])
     writes = len(disk.writes)
     wal.truncate_suffix(3)
-    assert contents(wal) == [*kept, entry(3)]
+    assert contents(wal) == [*entries, entry(3)]
     assert len(disk.writes) == writes
     wal.sync()
     wal.truncate_suffix(3)
     assert len(segments(disk)) == 1
 
 
-def test_reset_continues_after_an_index_from_elsewhere() -> None:
+def test_after_reset_the_log_continues_from_the_given_index_and_term() -> None:
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 20)
@@ -235,7 +245,7 @@ def test_reset_continues_after_an_index_from_elsewhere() -> None:
     assert wal.term_at(1000) == 7
 
 
-def test_a_second_process_is_turned_away(tmp_path: Path) -> None:
+def test_a_wal_directory_in_use_is_refused(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path / "wal", SMALL)
     with pytest.raises(OSError, match="in use by another process") as error:
         Wal.open(tmp_path / "wal", SMALL)
@@ -253,27 +263,27 @@ def test_the_log_of_another_node_is_refused() -> None:
 
 
 @pytest.mark.parametrize("part", [0.0, 0.1, 0.5, 0.9, 1.0])
-def test_a_full_disk_refuses_leaves_nothing_and_goes_on_when_there_is_space(part: float) -> None:
+def test_a_full_disk_refuses_the_whole_batch_and_later_writes_succeed(part: float) -> None:
     disk = FaultyDisk()
     wal = opened(disk)
-    kept = fill(wal, 2)
+    entries = fill(wal, 2)
     disk.plan(1, Fault.NO_SPACE, part)
     wal.append([entry(3), entry(4)])
     with pytest.raises(Refused) as refused:
         wal.sync()
     assert refused.value.errno == errno.ENOSPC
     assert (wal.last_index, wal.durable_index) == (2, 2)
-    assert contents(opened(disk.killed())) == kept
+    assert contents(opened(disk.killed())) == entries
     new = fill(wal, 3, term=2)
     wal.close()
-    assert contents(opened(disk)) == [*kept, *new]
+    assert contents(opened(disk)) == [*entries, *new]
 
 
-def test_no_space_for_a_segment_refuses_and_says_so_before() -> None:
+def test_the_wal_reports_low_space_before_it_refuses_entries() -> None:
     """Allocation fails: the current segment and the spare still take entries, then the log refuses."""
     disk = FaultyDisk()
     wal = opened(disk)
-    kept = fill(wal, 6)
+    entries = fill(wal, 6)
 
     def no_space(fd: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "no space left on device")
@@ -282,20 +292,20 @@ def test_no_space_for_a_segment_refuses_and_says_so_before() -> None:
     warned_at = 0
     with pytest.raises(Refused):  # noqa: PT012 (which of them is refused depends on the format)
         for _ in range(1000):
-            kept += fill(wal, 1)
-            warned_at = warned_at or (wal.space_low and len(kept)) or 0
-    assert 6 < warned_at < len(kept) - 3
-    assert (wal.last_index, wal.durable_index) == (len(kept), len(kept))
+            entries += fill(wal, 1)
+            warned_at = warned_at or (wal.space_low and len(entries)) or 0
+    assert 6 < warned_at < len(entries) - 3
+    assert (wal.last_index, wal.durable_index) == (len(entries), len(entries))
     disk.allocate = allocate  # type: ignore[method-assign]
-    kept += fill(wal, 10)
+    entries += fill(wal, 10)
     wal.close()
-    assert contents(opened(disk)) == kept
+    assert contents(opened(disk)) == entries
 
 
 def test_a_failed_sync_stops_the_log_and_is_never_tried_again() -> None:
     disk = FaultyDisk()
     wal = opened(disk)
-    kept = fill(wal, 2)
+    entries = fill(wal, 2)
     disk.plan(1, Fault.SYNC_FAILS)
     wal.append([entry(3)])
     with pytest.raises(Stopped):
@@ -306,11 +316,11 @@ def test_a_failed_sync_stops_the_log_and_is_never_tried_again() -> None:
             call()
     assert len(disk.writes) == writes
     wal.close()
-    assert contents(opened(disk)) in (kept, [*kept, entry(3)])
+    assert contents(opened(disk)) in (entries, [*entries, entry(3)])
 
 
-def test_an_entry_that_was_only_in_the_page_cache_is_made_durable_before_it_is_believed() -> None:
-    """A sync fails, the process restarts and reads the entry from the cache; then the power goes."""
+def test_an_entry_found_only_in_the_page_cache_is_made_durable_at_open() -> None:
+    """After a failed sync, the next process reads the entry from the page cache. A later power loss must not lose it."""
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 2)
@@ -320,10 +330,10 @@ def test_an_entry_that_was_only_in_the_page_cache_is_made_durable_before_it_is_b
         wal.sync()
     disk = disk.killed()
     wal = opened(disk)
-    believed = contents(wal)
+    recovered = contents(wal)
     file = next(file for path, file in disk.names.items() if path.endswith(".wal"))
     assert file.durable == file.cached
-    assert believed == [entry(1), entry(2), entry(3)]
+    assert recovered == [entry(1), entry(2), entry(3)]
 
 
 def test_without_rwf_dsync_the_write_is_followed_by_fdatasync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -342,7 +352,7 @@ def test_without_rwf_dsync_the_write_is_followed_by_fdatasync(tmp_path: Path, mo
     disk.close(fd)
 
 
-def test_the_spare_is_filled_with_zeros_ahead_of_its_use() -> None:
+def test_the_spare_segment_is_zeroed_before_it_is_needed() -> None:
     disk = FaultyDisk()
     size = 16 * FIRST_RECORD
     wal = opened(disk, WalOptions(segment_bytes=size, first_segment_bytes=size))

@@ -1,4 +1,4 @@
-"""Damaged files: a torn tail is cut to an exact prefix, damage to what was acknowledged is refused, nothing wrong is read."""
+"""Damaged WAL files: a torn tail is truncated, damage to acknowledged entries is refused, and no wrong data is returned."""
 
 from __future__ import annotations
 
@@ -44,52 +44,52 @@ def copy(disk: FaultyDisk) -> FaultyDisk:
 
 
 def recovered(disk: FaultyDisk) -> list[LogEntry]:
-    """What is in the log; and it can be continued, and opened once more."""
+    """Return the log's entries after recovery, and check that it can be appended to and reopened."""
     wal = opened(disk)
     entries = wal.read(1, wal.last_index) if wal.last_index else []
-    more = LogEntry(wal.last_index + 1, 2, b"after the repair")
-    wal.append([more])
+    new_entry = LogEntry(wal.last_index + 1, 2, b"after the repair")
+    wal.append([new_entry])
     wal.sync()
     wal.close()
     wal = opened(disk)
-    assert wal.read(1, wal.last_index) == [*entries, more]
+    assert wal.read(1, wal.last_index) == [*entries, new_entry]
     wal.close()
     return entries
 
 
-def test_the_log_used_here_has_several_segments() -> None:
+def test_the_sample_log_spans_several_segments() -> None:
     disk = log_of([entry] for entry in ENTRIES)
     assert len(wal_files(disk)) > 2
     assert recovered(disk) == ENTRIES
 
 
 @pytest.mark.full
-def test_a_flip_at_any_byte_is_refused_or_cuts_the_last_record() -> None:
+def test_a_bit_flip_is_refused_unless_it_is_in_or_after_the_last_record() -> None:
     """One entry per sync: every record but the last was acknowledged before the next was written."""
     origin = log_of([entry] for entry in ENTRIES)
-    last_at = FIRST_RECORD
+    last_record_offset = FIRST_RECORD
     for number, file in enumerate(wal_files(origin)):
         used = bytes(file.cached).rstrip(b"\0")
-        ends = number == len(wal_files(origin)) - 1
-        if ends:
-            last_at = used.rindex(ENTRIES[-1].payload) - HEADER_SIZE
-        for at in range(len(file.cached)):
+        is_last_segment = number == len(wal_files(origin)) - 1
+        if is_last_segment:
+            last_record_offset = used.rindex(ENTRIES[-1].payload) - HEADER_SIZE
+        for offset in range(len(file.cached)):
             disk = copy(origin)
             target = wal_files(disk)[number]
             for data in (target.cached, target.durable):
-                data[at] ^= 1 << at % 8
-            if at >= -(-len(used) // 8) * 8:
-                assert recovered(disk) == ENTRIES, (number, at)
-            elif ends and at >= last_at:
-                assert recovered(disk) == ENTRIES[:-1], (number, at)
+                data[offset] ^= 1 << offset % 8
+            if offset >= -(-len(used) // 8) * 8:
+                assert recovered(disk) == ENTRIES, (number, offset)
+            elif is_last_segment and offset >= last_record_offset:
+                assert recovered(disk) == ENTRIES[:-1], (number, offset)
             else:
                 with pytest.raises(LogCorrupt) as error:
                     opened(disk)
                 assert ".wal" in str(error.value)
-    assert last_at >= FIRST_RECORD
+    assert last_record_offset >= FIRST_RECORD
 
 
-def test_a_flip_in_a_record_names_file_offset_and_index() -> None:
+def test_the_error_for_a_damaged_record_names_the_file_offset_and_index() -> None:
     origin = log_of([entry] for entry in ENTRIES)
     file = wal_files(origin)[0]
     file.cached[FIRST_RECORD + HEADER_SIZE] ^= 1
@@ -98,11 +98,11 @@ def test_a_flip_in_a_record_names_file_offset_and_index() -> None:
 
 
 @pytest.mark.full
-def test_cut_at_any_byte_of_the_last_segment_gives_a_prefix() -> None:
+def test_a_truncated_last_segment_recovers_a_prefix_of_the_entries() -> None:
     origin = log_of([entry] for entry in ENTRIES)
     number = len(wal_files(origin)) - 1
     size = len(wal_files(origin)[number].cached)
-    seen = set()
+    lengths = set()
     for keep in range(size + 1):
         disk = copy(origin)
         target = wal_files(disk)[number]
@@ -114,14 +114,14 @@ def test_cut_at_any_byte_of_the_last_segment_gives_a_prefix() -> None:
             continue
         entries = recovered(disk)
         assert entries == ENTRIES[: len(entries)]
-        seen.add(len(entries))
-    assert max(seen) == len(ENTRIES)
-    assert len(seen) > 1
+        lengths.add(len(entries))
+    assert max(lengths) == len(ENTRIES)
+    assert len(lengths) > 1
 
 
 @pytest.mark.full
-def test_zeroed_from_any_byte_of_the_last_records_gives_a_prefix() -> None:
-    """The file keeps its size: what a torn write into preallocated space looks like."""
+def test_a_zeroed_tail_recovers_a_prefix_of_the_entries() -> None:
+    """The file keeps its size, as after a torn write into preallocated space."""
     origin = log_of([[entry] for entry in ENTRIES[:4]] + [ENTRIES[4:]])
     number = len(wal_files(origin)) - 1
     used = len(bytes(wal_files(origin)[number].cached).rstrip(b"\0"))
@@ -135,9 +135,11 @@ def test_zeroed_from_any_byte_of_the_last_records_gives_a_prefix() -> None:
         assert len(entries) >= 4
 
 
-def test_a_flip_in_the_middle_of_the_last_batch_cuts_there_and_nothing_after_it_comes_back() -> None:
-    """The batch was one write: pages of it may have landed in any order, so later records of it prove nothing. After the cut
-    an entry of the same size takes the damaged one's place, and the records behind it must stay gone."""
+def test_damage_inside_the_last_batch_permanently_drops_the_rest_of_the_batch() -> None:
+    """The batch was one write, whose pages may have reached the disk in any order, so its later records prove nothing.
+
+    After the truncation, an entry of the same size replaces the damaged one. The records after it must not reappear.
+    """
     first, batch = ENTRIES[:1], [LogEntry(index, 1, b"batch %d" % index) for index in range(2, 6)]
     origin = log_of([first, batch])
     file = wal_files(origin)[-1]
@@ -155,7 +157,7 @@ def test_a_flip_in_the_middle_of_the_last_batch_cuts_there_and_nothing_after_it_
 
 
 def test_a_missing_segment_is_refused() -> None:
-    """In the middle. A missing end is only missed by the state: test_cluster_of_one.py."""
+    """This covers a gap in the middle. Only the state can reveal a missing last segment (see test_cluster_of_one.py)."""
     disk = log_of([entry] for entry in ENTRIES)
     del disk.names[sorted(path for path in disk.names if path.endswith(".wal"))[1]]
     with pytest.raises(LogCorrupt, match="a segment is missing"):
@@ -171,7 +173,7 @@ def test_a_renamed_segment_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("version", "advice"), [(1, "the older release"), (9, "a newer one")])
-def test_another_format_is_named_as_such(version: int, advice: str) -> None:
+def test_another_format_version_is_refused_with_advice(version: int, advice: str) -> None:
     header = SegmentHeader(bytes(16), 1, 1, 0, False)
     page = bytearray(header.encode())
     assert SegmentHeader.decode(bytes(page), "x") == header
@@ -189,14 +191,14 @@ def test_damage_after_opening_is_found_when_read() -> None:
         wal.read(1, 3)
 
 
-def test_a_record_in_a_payload_is_not_taken_for_one() -> None:
-    """A payload may hold the bytes of a whole record, of this very segment, and be torn so that only they are whole."""
+def test_a_record_embedded_in_a_payload_is_never_read_as_an_entry() -> None:
+    """A payload may contain a valid record for this segment, and a torn write may leave only those bytes intact."""
     tag = SegmentHeader(bytes(16), 1, 1, 0, False).tag
     forged, _ = encode_batch(tag, [LogEntry(9, 1, b"never proposed")], 8)
     disk = log_of([[LogEntry(1, 1, b"first")], [LogEntry(2, 1, forged)]])
     assert recovered(copy(disk)) == [LogEntry(1, 1, b"first"), LogEntry(2, 1, forged)]
     file = wal_files(disk)[0]
-    at = bytes(file.cached).index(forged)
-    file.cached[at - 16] ^= 1
-    with pytest.raises(LogCorrupt):  # refused rather than believed
+    offset = bytes(file.cached).index(forged)
+    file.cached[offset - 16] ^= 1
+    with pytest.raises(LogCorrupt):  # the log is refused, and the forged record is not read
         opened(disk)

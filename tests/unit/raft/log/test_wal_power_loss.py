@@ -1,7 +1,7 @@
 """Power losses, kills, full disks and failed syncs at random moments, against a model of what may be in the log.
 
-The model keeps the entries that must be there and those that may follow them; after every recovery the log must be exactly
-the first and a prefix of the second, from wherever it begins after trimming.
+The model has the entries that must survive, and those that may follow them. After every recovery, the log must contain exactly
+the required entries plus a prefix of the optional ones, apart from those that were trimmed.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ STEPS = 25
 
 @dataclass
 class Model:
-    must: list[LogEntry] = field(default_factory=list)  # from index 1 (or after a reset from `start`), trimmed ones included
+    must: list[LogEntry] = field(default_factory=list)  # all entries after `start`, including trimmed ones
     may: list[LogEntry] = field(default_factory=list)
     trimmed: int = 0
     start: int = 0
 
     def check(self, wal: Wal) -> None:
         first = wal.first_index
-        found = wal.read(first, wal.last_index) if wal.last_index >= first else []
+        recovered = wal.read(first, wal.last_index) if wal.last_index >= first else []
         assert self.start < first <= max(self.trimmed, self.start) + 1
         must = self.must[first - self.start - 1 :]
-        assert found[: len(must)] == must
-        extra = found[len(must) :]
+        assert recovered[: len(must)] == must
+        extra = recovered[len(must) :]
         assert extra == self.may[: len(extra)]
         self.must += extra
         self.may = []
@@ -46,7 +46,7 @@ class Model:
 
 
 class Life:
-    """One process: opens the log, works on it, until something ends it."""
+    """The lifetime of one process, which opens the log and runs random operations until it finishes or a fault stops it."""
 
     def __init__(self, rng: random.Random, disk: FaultyDisk, model: Model) -> None:
         self.rng, self.disk, self.model = rng, disk, model
@@ -83,13 +83,13 @@ class Life:
     def truncate(self) -> None:
         wal, model = self.wal, self.model
         index = self.rng.randint(max(wal.first_index - 1, wal.last_index - 8), wal.last_index)
-        kept, gone = model.must[: index - model.start], model.must[index - model.start :]
-        model.must, model.may = kept, gone
+        prefix, suffix = model.must[: index - model.start], model.must[index - model.start :]
+        model.must, model.may = prefix, suffix
         model.trimmed = min(model.trimmed, index)
         try:
             wal.truncate_suffix(index)
         except Refused:
-            model.must, model.may = kept + gone, []
+            model.must, model.may = prefix + suffix, []
         else:
             model.may = []
 

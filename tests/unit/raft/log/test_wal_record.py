@@ -27,29 +27,29 @@ TAGS = st.integers(1, 2**32 - 1)
 PAYLOADS = st.lists(st.binary(max_size=80), min_size=1, max_size=8)
 
 
-def decode(buffer: bytes, at: int, tag: int) -> LogEntry | None:
-    header = header_at(buffer, at, tag)
-    payload = None if header is None else payload_at(buffer, at, tag, header)
+def decode(buffer: bytes, offset: int, tag: int) -> LogEntry | None:
+    header = header_at(buffer, offset, tag)
+    payload = None if header is None else payload_at(buffer, offset, tag, header)
     return None if header is None or payload is None else LogEntry(header.index, header.term, payload, header.kind)
 
 
 @pytest.mark.full
 @given(TAGS, PAYLOADS, st.integers(0, 2**63), st.integers(0, 2**64 - 1), st.sampled_from(sorted(KINDS)))
-def test_a_batch_comes_back_as_it_was(tag: int, payloads: list[bytes], durable: int, term: int, kind: int) -> None:
+def test_a_batch_of_records_round_trips(tag: int, payloads: list[bytes], durable: int, term: int, kind: int) -> None:
     entries = [LogEntry(durable + 1 + i, term, payload, kind) for i, payload in enumerate(payloads)]
     buffer, offsets = encode_batch(tag, entries, durable)
-    assert [decode(buffer, at, tag) for at in offsets] == entries
-    assert all(at % ALIGNMENT == 0 for at in offsets)
+    assert [decode(buffer, offset, tag) for offset in offsets] == entries
+    assert all(offset % ALIGNMENT == 0 for offset in offsets)
     assert len(buffer) == sum(record_size(len(payload)) for payload in payloads)
-    for at in offsets:
-        header = header_at(buffer, at, tag)
+    for offset in offsets:
+        header = header_at(buffer, offset, tag)
         assert header is not None
         assert header.durable == durable
 
 
 @pytest.mark.full
 @given(TAGS, st.binary(max_size=40), st.data())
-def test_no_bit_flips_unnoticed(tag: int, payload: bytes, data: st.DataObject) -> None:
+def test_every_flipped_bit_in_a_record_is_detected(tag: int, payload: bytes, data: st.DataObject) -> None:
     buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
     bit = data.draw(st.integers(0, len(buffer) * 8 - 1))
     damaged = bytearray(buffer)
@@ -58,15 +58,15 @@ def test_no_bit_flips_unnoticed(tag: int, payload: bytes, data: st.DataObject) -
 
 
 @given(TAGS, st.binary(max_size=40))
-def test_no_part_of_a_record_is_one(tag: int, payload: bytes) -> None:
+def test_a_truncated_record_does_not_decode(tag: int, payload: bytes) -> None:
     buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
     assert [decode(buffer[:size], 0, tag) for size in range(len(buffer))] == [None] * len(buffer)
 
 
 @pytest.mark.full
 @given(TAGS, TAGS, st.binary(max_size=40))
-def test_a_record_of_another_segment_is_none_of_ours(tag: int, other: int, payload: bytes) -> None:
-    """Neither as it is, nor with the tag in front changed: the tag seeds the checksum too."""
+def test_a_record_of_another_segment_does_not_decode(tag: int, other: int, payload: bytes) -> None:
+    """This holds even if its tag field is rewritten, because the tag also seeds the checksum."""
     if tag == other:
         return
     buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
@@ -74,7 +74,7 @@ def test_a_record_of_another_segment_is_none_of_ours(tag: int, other: int, paylo
     assert decode(other.to_bytes(4, "little") + buffer[4:], 0, other) is None
 
 
-def test_zeros_are_no_record() -> None:
+def test_zeros_do_not_decode_as_a_record() -> None:
     assert header_at(bytes(HEADER_SIZE), 0, 1) is None
 
 
@@ -84,7 +84,7 @@ def test_a_length_beyond_the_limit_is_refused_before_anything_is_read() -> None:
     assert header_at(huge, 0, 5) is None
 
 
-def test_every_segment_has_a_tag_of_its_own() -> None:
+def test_segment_tags_are_distinct() -> None:
     headers = [
         SegmentHeader(owner, sequence, base, 0, False)
         for owner in (b"a" * 16, b"b" * 16)
@@ -94,7 +94,7 @@ def test_every_segment_has_a_tag_of_its_own() -> None:
     assert len({header.tag for header in headers}) == len(headers)
 
 
-def test_the_bytes_of_a_command_are_those_that_the_first_version_wrote() -> None:
+def test_a_data_record_keeps_the_encoding_of_the_first_version() -> None:
     """Logs of single nodes were written before records had kinds."""
     payload, tag = b"as ever", 0x12345678
     body = struct.pack("<IIQQ", len(payload), 1 << 24 | 2, 8, 3)
@@ -104,7 +104,7 @@ def test_the_bytes_of_a_command_are_those_that_the_first_version_wrote() -> None
     assert offsets == [0]
 
 
-def test_a_kind_that_is_not_known_is_damage() -> None:
+def test_a_record_of_an_unknown_kind_does_not_decode() -> None:
     tag = 5
     for kind in range(256):
         buffer, _ = encode_batch(tag, [LogEntry(1, 1, b"x", kind)], 0)
@@ -116,10 +116,10 @@ BATCHES = st.lists(st.tuples(st.integers(0, 2), st.binary(max_size=40), st.sampl
 
 @pytest.mark.full
 @given(TAGS, BATCHES, st.integers(0, 100), st.data())
-def test_a_run_ends_where_the_first_record_is_not_whole(
+def test_a_run_of_records_ends_at_the_first_damaged_record(
     tag: int, batch: list[tuple[int, bytes, int]], durable: int, data: st.DataObject
 ) -> None:
-    """The loop over many records says what the two functions say of each."""
+    """`run_of_records` must agree with `header_at` and `payload_at` on every record."""
     term, entries = 5, []
     for index, (rise, payload, kind) in enumerate(batch, durable + 1):
         term += rise
@@ -131,18 +131,20 @@ def test_a_run_ends_where_the_first_record_is_not_whole(
     del damaged[data.draw(st.integers(0, len(buffer))) :]
     count_max = data.draw(st.integers(1, 9))
     run = run_of_records(bytes(damaged), tag, durable + 1, count_max, 5)
-    whole = [decode(bytes(damaged), at, tag) for at in offsets]
-    count = min(next((i for i, found in enumerate(whole) if found != entries[i]), len(entries)), count_max)
-    kept = entries[:count]
+    decoded = [decode(bytes(damaged), offset, tag) for offset in offsets]
+    count = min(next((i for i, entry in enumerate(decoded) if entry != entries[i]), len(entries)), count_max)
+    intact = entries[:count]
     assert run.offsets == offsets[:count]
-    assert run.end == sum(record_size(len(each.payload)) for each in kept)
+    assert run.end == sum(record_size(len(entry.payload)) for entry in intact)
     assert run.last == (header_at(buffer, offsets[count - 1], tag) if count else None)
-    assert run.memberships == [each.index for each in kept if each.kind == MEMBERSHIP]
-    before = [5, *(each.term for each in kept)]
-    assert run.terms == [(each.index, each.term) for each, last in zip(kept, before, strict=False) if each.term != last]
+    assert run.memberships == [entry.index for entry in intact if entry.kind == MEMBERSHIP]
+    previous_terms = [5, *(entry.term for entry in intact)]
+    assert run.terms == [
+        (entry.index, entry.term) for entry, last in zip(intact, previous_terms, strict=False) if entry.term != last
+    ]
 
 
-def test_a_run_begins_with_the_index_that_is_expected() -> None:
+def test_a_run_of_records_must_begin_at_the_expected_index() -> None:
     buffer, _ = encode_batch(5, [LogEntry(7, 1, b"x"), LogEntry(8, 1, b"y")], 6)
     assert run_of_records(buffer, 5, 6, 9, 1).offsets == run_of_records(buffer, 5, 8, 9, 1).offsets == []
     assert run_of_records(buffer, 5, 7, 9, 1).offsets == [0, 40]

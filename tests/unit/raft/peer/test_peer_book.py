@@ -1,4 +1,4 @@
-"""A node's memory of other disks: old copies are detected, good disks are accepted, and the file survives disk faults."""
+"""A node's record of peer disks: old copies are detected, good disks are accepted, and the file survives disk faults."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def disk_at(start: int, nonce: bytes = ONE, term: int = 0, index: int = 0, incar
     return KnownDisk(incarnation, start, nonce, term, index)
 
 
-def test_every_start_is_counted_and_has_a_nonce_of_its_own() -> None:
+def test_every_start_is_counted_and_gets_a_new_nonce() -> None:
     disk = FaultyDisk()
-    accounting = []
+    books = []
     for _ in range(3):
-        accounting.append(opened(disk))
+        books.append(opened(disk))
         disk = disk.killed()
-    assert [book.start for book in accounting] == [1, 2, 3]
-    assert len({book.nonce for book in accounting}) == 3
+    assert [book.start for book in books] == [1, 2, 3]
+    assert len({book.nonce for book in books}) == 3
 
 
 @pytest.mark.parametrize(
-    ("presented", "says"),
+    ("presented", "message"),
     [
         (disk_at(5, ONE, 4, 90), None),  # the same start, another connection
         (disk_at(6, TWO, 4, 90), None),  # the next start
@@ -44,21 +44,21 @@ def test_every_start_is_counted_and_has_a_nonce_of_its_own() -> None:
         (disk_at(4, ONE, 4, 90), "counts 4 starts, and 5"),
         (disk_at(5, TWO, 4, 90), "another copy"),
         (disk_at(6, TWO, 4, 89), "ends with entry 89 of term 4, and it had acknowledged entry 90 of term 4"),
-        (disk_at(6, TWO, 3, 95), "ends with entry 95 of term 3"),  # longer, but of a time before that entry
-        (disk_at(1, TWO, 0, 0, OTHER), None),  # another disk is not an old one; whether it may come is another question
+        (disk_at(6, TWO, 3, 95), "ends with entry 95 of term 3"),  # a longer log, but from an earlier term
+        (disk_at(1, TWO, 0, 0, OTHER), None),  # a different disk is not an old copy; the membership check handles it
     ],
 )
-def test_an_old_copy_is_told_from_a_disk_that_went_on(presented: KnownDisk, says: str | None) -> None:
+def test_an_old_copy_of_a_disk_is_distinguished_from_the_current_disk(presented: KnownDisk, message: str | None) -> None:
     book = opened(FaultyDisk())
     assert book.objection("n2", presented) is None
     book.met("n2", disk_at(5))
     book.note_committed("n2", 4, 90)
     book.note_committed("n2", 4, 80)
-    found = book.objection("n2", presented)
-    assert (found is None) if says is None else (found is not None and says in found)
+    objection = book.objection("n2", presented)
+    assert (objection is None) if message is None else (objection is not None and message in objection)
 
 
-def test_a_new_disk_under_the_name_starts_with_a_clean_page() -> None:
+def test_a_new_disk_replaces_the_record_of_the_nodes_old_disk() -> None:
     book = opened(FaultyDisk())
     book.met("n2", disk_at(5))
     book.note_committed("n2", 4, 90)
@@ -66,7 +66,7 @@ def test_a_new_disk_under_the_name_starts_with_a_clean_page() -> None:
     assert book.get("n2") == KnownDisk(OTHER, 1, TWO)
 
 
-def test_a_start_is_saved_at_once_and_progress_by_save() -> None:
+def test_a_peers_start_is_saved_immediately_but_its_progress_only_by_save() -> None:
     disk = FaultyDisk()
     book = opened(disk)
     book.met("n2", disk_at(5))
@@ -83,18 +83,18 @@ def test_a_start_is_saved_at_once_and_progress_by_save() -> None:
     assert len(disk.writes) == before
 
 
-def test_a_disk_that_fails_costs_no_connection(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_save_of_the_peer_book_is_logged_and_retried(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.SYNC_FAILS)
     book.met("n2", disk_at(5))
     assert "could not be saved" in caplog.text
     assert book.objection("n2", disk_at(4)) is not None
-    book.save()  # it is tried again
+    book.save()  # retries the write
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
-def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_peer_book_uses_the_reserve_on_a_full_disk(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.NO_SPACE)
@@ -105,7 +105,7 @@ def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) ->
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
-def test_a_start_that_was_counted_is_never_counted_again(budget: Budget) -> None:
+def test_the_start_count_always_increases_despite_disk_faults(budget: Budget) -> None:
     for seed in budget.seeds():
         rng = random.Random(seed)
         disk, counted = FaultyDisk(), 0
@@ -122,21 +122,21 @@ def test_a_start_that_was_counted_is_never_counted_again(budget: Budget) -> None
         assert opened(disk).start > counted
 
 
-def test_a_file_that_cannot_be_read_keeps_the_node_down() -> None:
+def test_any_damage_to_the_peer_book_is_refused() -> None:
     disk = FaultyDisk()
     opened(disk).met("n2", disk_at(5))
     file = disk.names[f"{DIRECTORY}/{FILE_NAME}"]
-    whole = bytes(file.cached)
-    for at in range(len(whole)):
-        for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]):
+    intact = bytes(file.cached)
+    for offset in range(len(intact)):
+        for damaged in (intact[:offset], intact[:offset] + bytes([intact[offset] ^ 1 << offset % 8]) + intact[offset + 1 :]):
             file.cached[:] = damaged
             with pytest.raises(LogCorrupt, match="old copy"):
                 opened(disk)
-    file.cached[:] = whole
+    file.cached[:] = intact
     assert opened(disk).start == 2
 
 
-def test_the_book_does_not_grow_with_every_name_there_ever_was() -> None:
+def test_the_peer_book_evicts_the_least_recently_met_peers() -> None:
     book = opened(FaultyDisk())
     for number in range(2 * PEERS_MAX):
         book.met(f"n{number}", disk_at(1))

@@ -1,4 +1,4 @@
-"""The lines between nodes, on real loopback sockets: order, limits, loss, replacement. With and without TLS."""
+"""Connections between nodes on real loopback sockets, with and without TLS: order, limits, loss and replacement."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from tests.unit.raft.peer_nodes import (
     certificates,
     close,
     incarnation,
-    meet,
     on_both_loops,
+    start_cluster,
 )
 
 pytestmark = pytest.mark.full
@@ -46,6 +46,7 @@ Files = dict[str, TlsFiles | None]
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the CA and the certificates of the three nodes."""
     directory: Path = tmp_path_factory.mktemp("certs")
     certificates(directory, "n1", "n2", "n3")
     return directory
@@ -65,12 +66,12 @@ def hello(name: str, start: int = 1, **changes: Any) -> wire.Hello:
     return replace(usual, **changes)
 
 
-async def greet(stranger: Stranger, mine: wire.Hello, serial: int = 1) -> None:
-    """A whole handshake of a fake node."""
-    stranger.write(wire.encode(mine))
-    theirs = await stranger.read()
-    assert isinstance(theirs, wire.Hello)
-    if mine.name > theirs.name:
+async def greet(stranger: Stranger, own_hello: wire.Hello, serial: int = 1) -> None:
+    """Perform a complete handshake as a fake node."""
+    stranger.write(wire.encode(own_hello))
+    node_hello = await stranger.read()
+    assert isinstance(node_hello, wire.Hello)
+    if own_hello.name > node_hello.name:
         stranger.write(wire.encode(wire.Welcome(1)))
         assert isinstance(await stranger.read(), wire.Welcome)
     else:
@@ -81,7 +82,7 @@ async def greet(stranger: Stranger, mine: wire.Hello, serial: int = 1) -> None:
 @on_both_loops
 async def test_three_nodes_find_each_other_and_pass_messages(files: Files) -> None:
     nodes = [Node(name, files[name]) for name in ("n1", "n2", "n3")]
-    await meet(*nodes)
+    await start_cluster(*nodes)
     for node in nodes:
         for other in nodes:
             if node is not other:
@@ -94,36 +95,38 @@ async def test_three_nodes_find_each_other_and_pass_messages(files: Files) -> No
         assert not node.transport.send("n9", m.TimeoutNow(1))
     before = list(nodes[0].events)
     await close(*nodes)
-    assert nodes[0].events == before  # nobody is called back by close
+    assert nodes[0].events == before  # `close` makes no callbacks
 
 
 @on_both_loops
-async def test_a_call_that_is_given_up_while_it_is_being_made(files: Files) -> None:
-    """uvloop says that a connection is made, and never that it is lost when its maker was cancelled in between. The node then
-    waited for it for ever, and a server could not stop."""
+async def test_close_returns_if_a_dial_is_cancelled_just_as_it_connects(files: Files) -> None:
+    """Regression: the node waited forever for such a connection, so a server could not stop.
+
+    If the dialing task is cancelled at that moment, uvloop calls `connection_made` but never `connection_lost`.
+    """
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
     await a.start()
     await b.start()
-    made, closing = a.transport.made, []
+    on_made, closing = a.transport.made, []
 
     def close_now(connection: PeerConnection) -> None:
-        made(connection)
+        on_made(connection)
         if connection.dialed is not None and not closing:
             closing.append(asyncio.get_running_loop().create_task(a.transport.close()))
 
     a.transport.made = close_now  # type: ignore[method-assign]
-    a.knows([a, b])
+    a.set_members([a, b])
     await until(lambda: closing, "a call")
     await asyncio.wait_for(closing[0], PATIENT)
 
 
 @on_both_loops
-async def test_order_holds_under_load_in_both_directions(files: Files) -> None:
+async def test_messages_stay_in_order_under_load_in_both_directions(files: Files) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
-    await meet(a, b)
+    await start_cluster(a, b)
     sent: dict[str, list[Any]] = {"n1": [], "n2": []}
     for number in range(600):
         for node, other in ((a, "n2"), (b, "n1")):
@@ -138,10 +141,10 @@ async def test_order_holds_under_load_in_both_directions(files: Files) -> None:
 
 
 @on_both_loops
-async def test_the_largest_message_passes(files: Files) -> None:
-    waits = PeerLimits(dialing=DialTiming(patience_s=60))  # a second connection would replace the one with the message
-    a, b = Node("n1", files["n1"]), Node("n2", files["n2"], limits=waits)
-    await meet(a, b)
+async def test_the_largest_message_is_delivered(files: Files) -> None:
+    slow_dialing = PeerLimits(dialing=DialTiming(patience_s=60))  # a second connection would replace the one with the message
+    a, b = Node("n1", files["n1"]), Node("n2", files["n2"], limits=slow_dialing)
+    await start_cluster(a, b)
     largest = append(5, 16 << 20)
     assert a.transport.send("n2", largest)
     assert a.transport.send("n2", m.TimeoutNow(2))
@@ -150,19 +153,19 @@ async def test_the_largest_message_passes(files: Files) -> None:
 
 
 @on_both_loops
-async def test_what_is_sent_leaves_before_the_caller_blocks(made: Path, files: Files) -> None:
-    """The leader sends and then syncs its log on this very thread: the followers' syncs must run meanwhile."""
+async def test_send_transmits_without_waiting_for_the_event_loop(made: Path, files: Files) -> None:
+    """The leader sends and then syncs its log on the same thread. The followers' syncs must run in parallel with that."""
     node = await Node("n1", files["n1"]).start()
-    node.knows([node, Node("n2", address="127.0.0.1:1").member()])
+    node.set_members([node, Node("n2", address="127.0.0.1:1").member()])
     arrived = threading.Event()
 
     def other_side() -> None:
         host, port = split_address(node.address)
         with contextlib.ExitStack() as stack:
-            line: socket.socket = stack.enter_context(socket.create_connection((host, port)))
+            sock: socket.socket = stack.enter_context(socket.create_connection((host, port)))
             if files["n2"] is not None:
-                line = stack.enter_context(plain_client_context(made, "n2").wrap_socket(line))
-            file = stack.enter_context(line.makefile("rwb"))
+                sock = stack.enter_context(plain_client_context(made, "n2").wrap_socket(sock))
+            file = stack.enter_context(sock.makefile("rwb"))
 
             def read() -> Any:
                 (length,) = wire.PREFIX.unpack(file.read(4))
@@ -197,47 +200,47 @@ def plain_client_context(directory: Path, name: str | None, ca: Path | None = No
 
 
 @on_both_loops
-async def test_a_lost_connection_comes_back(files: Files) -> None:
+async def test_a_lost_connection_is_reestablished(files: Files) -> None:
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
-    await meet(a, b)
-    again = await b.restart()
-    await until(lambda: a.count("connected") == 2 and again.is_connected("n1"))
+    await start_cluster(a, b)
+    restarted = await b.restart()
+    await until(lambda: a.count("connected") == 2 and restarted.is_connected("n1"))
     assert [e[0] for e in a.events] == ["connected", "disconnected", "connected"]
-    assert again.book.start == 2
+    assert restarted.book.start == 2
     assert a.transport.send("n2", m.TimeoutNow(5))
-    await until(lambda: again.messages() == [m.TimeoutNow(5)])
+    await until(lambda: restarted.messages() == [m.TimeoutNow(5)])
 
 
 @on_both_loops
-async def test_the_higher_name_calls_when_the_lower_does_not_know_it(files: Files) -> None:
-    """A new node knows nobody: whoever knows it has to call, whatever its name."""
+async def test_the_node_with_the_higher_name_dials_if_the_other_does_not_know_it(files: Files) -> None:
+    """A new node knows no members, so the existing members must dial it, regardless of the order of their names."""
     new, old = await Node("n1", files["n1"]).start(), await Node("n2", files["n2"]).start()
-    old.knows([old, new], index=7)
+    old.set_members([old, new], index=7)
     await until(lambda: new.is_connected("n2") and old.is_connected("n1"))
-    new.knows([old], index=3)  # it replays an old membership, without itself
+    new.set_members([old], index=3)  # it replays an old membership, without itself
     assert new.is_connected("n2")
-    new.knows([old, new], index=7)
+    new.set_members([old, new], index=7)
     assert old.transport.send("n1", m.TimeoutNow(1))
     await until(lambda: new.messages())
     assert new.count("disconnected") == 0
 
 
 @on_both_loops
-async def test_a_node_that_was_away_lets_in_who_knows_newer_members(files: Files) -> None:
-    away, new = await Node("n1", files["n1"]).start(), await Node("n3", files["n3"]).start()
-    away.knows([away, Node("n2", address="127.0.0.1:1").member()], index=5)
-    new.knows([away, new], index=9)
-    await until(lambda: away.is_connected("n3") and new.is_connected("n1"))
+async def test_a_node_admits_an_unknown_peer_that_has_a_newer_membership(files: Files) -> None:
+    outdated, new = await Node("n1", files["n1"]).start(), await Node("n3", files["n3"]).start()
+    outdated.set_members([outdated, Node("n2", address="127.0.0.1:1").member()], index=5)
+    new.set_members([outdated, new], index=9)
+    await until(lambda: outdated.is_connected("n3") and new.is_connected("n1"))
 
 
 @on_both_loops
-async def test_crossing_calls_leave_one_connection_that_both_know(files: Files) -> None:
+async def test_simultaneous_dials_leave_one_working_connection(files: Files) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     eager = replace(QUICK, dialing=replace(QUICK.dialing, patience_s=0.0))
     for _ in range(15):
         a, b = Node("n1", files["n1"], eager), Node("n2", files["n2"], eager)
-        await meet(a, b)
+        await start_cluster(a, b)
         await until(lambda a=a, b=b: len(a.transport._all) == len(b.transport._all) == 1, "one connection is left")
         assert a.is_connected("n2")
         assert b.is_connected("n1")
@@ -248,9 +251,9 @@ async def test_crossing_calls_leave_one_connection_that_both_know(files: Files) 
 
 
 @on_both_loops
-async def test_a_new_connection_takes_the_place_of_a_forgotten_one_only_after_its_handshake() -> None:
+async def test_a_new_connection_replaces_the_old_one_only_after_its_handshake() -> None:
     node = await Node("n2").start()
-    node.knows([node, Node("n1", address="127.0.0.1:1").member()])
+    node.set_members([node, Node("n1", address="127.0.0.1:1").member()])
     first = await Stranger.connect(node.address)
     await greet(first, hello("n1"), serial=1)
     await until(lambda: node.is_connected("n1"))
@@ -268,27 +271,27 @@ async def test_a_new_connection_takes_the_place_of_a_forgotten_one_only_after_it
     await until(lambda: len(node.messages()) == 2)
     assert [e[0] for e in node.events] == ["connected", "message", "disconnected", "connected", "message"]
     late = await Stranger.connect(node.address)
-    await greet(late, hello("n1"), serial=1)  # its Welcome is older than that of the one in use
+    await greet(late, hello("n1"), serial=1)  # its serial is lower than that of the current connection
     await late.ended()
     assert node.is_connected("n1")
     assert node.count("connected") == 2
 
 
 @on_both_loops
-async def test_a_reader_that_stands_still_bounds_what_waits(files: Files) -> None:
+async def test_the_send_queue_for_a_stalled_reader_is_bounded(files: Files) -> None:
     limits = replace(QUICK, connection=replace(QUICK.connection, queue_bytes_max=4 << 20))
     a, b = Node("n1", files["n1"], limits), Node("n2", files["n2"])
-    await meet(a, b)
-    line = b.transport._open["n1"]
-    assert line._transport is not None
-    line._transport.pause_reading()
-    taken = 0
-    while a.transport.send("n2", append(taken, 100_000)):
-        taken += 1
-        assert taken < 1000, "nothing bounds the queue"
-    assert taken >= 30
-    assert not a.transport.send("n2", m.TimeoutNow(1))  # neither does anything overtake what was dropped
-    assert a.count("disconnected") == 0  # not from inside send
+    await start_cluster(a, b)
+    connection = b.transport._open["n1"]
+    assert connection._transport is not None
+    connection._transport.pause_reading()
+    accepted = 0
+    while a.transport.send("n2", append(accepted, 100_000)):
+        accepted += 1
+        assert accepted < 1000, "nothing bounds the queue"
+    assert accepted >= 30
+    assert not a.transport.send("n2", m.TimeoutNow(1))  # later messages must not overtake the dropped one
+    assert a.count("disconnected") == 0  # the callback is not made from inside `send`
     await until(lambda: a.count("disconnected") == 1)
     await until(lambda: a.count("connected") == 2)
     numbers = [message.prev_index for message in b.messages()]
@@ -296,10 +299,10 @@ async def test_a_reader_that_stands_still_bounds_what_waits(files: Files) -> Non
 
 
 @on_both_loops
-async def test_a_silent_peer_is_given_up_and_a_slow_one_is_not() -> None:
+async def test_a_silent_peer_is_disconnected_unless_it_answers_pings() -> None:
     limits = replace(QUICK, ping_s=0.1, silence_s=0.4)
     node = await Node("n1", limits=limits).start()
-    node.knows([node, *(Node(n, address="127.0.0.1:1").member() for n in ("n2", "n3"))])
+    node.set_members([node, *(Node(n, address="127.0.0.1:1").member() for n in ("n2", "n3"))])
     dead, alive = await Stranger.connect(node.address), await Stranger.connect(node.address)
     await greet(dead, hello("n2"))
     await greet(alive, hello("n3"))
@@ -313,20 +316,20 @@ async def test_a_silent_peer_is_given_up_and_a_slow_one_is_not() -> None:
 
     answering = asyncio.ensure_future(answer())
     await until(lambda: node.is_connected("n3"))
-    line = node.transport._open["n3"]
-    quiet_from = line.last_contact_at
-    await until(lambda: line.last_contact_at > quiet_from + 3 * node.transport._limits.silence_s)
+    connection = node.transport._open["n3"]
+    quiet_from = connection.last_contact_at
+    await until(lambda: connection.last_contact_at > quiet_from + 3 * node.transport._limits.silence_s)
     assert node.events.count(("disconnected", "n3")) == 0
     answering.cancel()
     await asyncio.gather(answering, return_exceptions=True)
 
 
 @on_both_loops
-async def test_a_node_that_stood_still_itself_gives_nobody_up() -> None:
-    """After SIGSTOP, or a sync of seconds, timers run before what has arrived is read."""
+async def test_a_nodes_own_stall_does_not_time_out_its_peers() -> None:
+    """After a SIGSTOP or a sync that takes seconds, timers run before pending input is read."""
     now = [100.0]
     node = await Node("n1", clock=lambda: now[0]).start()
-    node.knows([node, Node("n2", address="127.0.0.1:1").member()])
+    node.set_members([node, Node("n2", address="127.0.0.1:1").member()])
     peer = await Stranger.connect(node.address)
     await greet(peer, hello("n2"))
     await until(lambda: node.is_connected("n2"))
@@ -340,48 +343,48 @@ async def test_a_node_that_stood_still_itself_gives_nobody_up() -> None:
 
 
 @on_both_loops
-async def test_pings_are_answered_and_their_flood_is_bounded() -> None:
+async def test_pings_are_answered_and_a_flood_closes_the_connection() -> None:
     node = await Node("n1", limits=replace(QUICK, connection=replace(QUICK.connection, queue_bytes_max=1 << 16))).start()
-    node.knows([node, Node("n2", address="127.0.0.1:1").member()])
+    node.set_members([node, Node("n2", address="127.0.0.1:1").member()])
     peer = await Stranger.connect(node.address)
     await greet(peer, hello("n2"))
     peer.write(wire.encode(wire.Ping(7)))
     assert await peer.read() == wire.Pong(7)
     flood = wire.framed(wire.encode(wire.Ping(wire.NUMBER_MAX))) * 500
 
-    async def pour() -> None:
+    async def send_flood() -> None:
         while True:
             peer.write_raw(flood)
             await peer.writer.drain()
 
-    line = node.transport._open["n2"]
-    assert line._transport is not None
-    line._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    connection = node.transport._open["n2"]
+    assert connection._transport is not None
+    connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     peer.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    peer.reader._transport.pause_reading()  # type: ignore[attr-defined]  # it asks and never reads the answers
+    peer.reader._transport.pause_reading()  # type: ignore[attr-defined]  # the peer never reads the pongs
     with contextlib.suppress(ConnectionError):
         async with asyncio.timeout(PATIENT):
-            await pour()
+            await send_flood()
     await until(lambda: not node.transport.connected())
 
 
 @on_both_loops
-async def test_a_removed_node_is_dropped_and_hears_why(files: Files) -> None:
+async def test_a_removed_node_is_disconnected_with_the_reason(files: Files) -> None:
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
-    await meet(a, b)
-    a.knows([a], index=4)
+    await start_cluster(a, b)
+    a.set_members([a], index=4)
     await until(lambda: ("n1", "not-member") in b.refusals())
     await until(lambda: not a.transport.connected() and not b.transport.connected())
     assert b.transport.refused_by["n1"].reason == "not-member"
-    a.knows([a, b], index=5)
+    a.set_members([a, b], index=5)
     await until(lambda: a.is_connected("n2") and b.is_connected("n1"))
     assert b.transport.refused_by == {}
 
 
 @on_both_loops
-async def test_close_sends_what_waits(files: Files) -> None:
+async def test_close_flushes_queued_messages(files: Files) -> None:
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
-    await meet(a, b)
+    await start_cluster(a, b)
     for number in range(40):
         assert a.transport.send("n2", append(number, 100_000))
     await a.transport.close()
@@ -389,30 +392,30 @@ async def test_close_sends_what_waits(files: Files) -> None:
 
 
 @on_both_loops
-async def test_last_words_arrive_although_the_other_side_keeps_talking() -> None:
-    """A socket that is closed with unread data in it is reset, and what it had sent is lost."""
+async def test_close_delivers_the_last_messages_despite_unread_input() -> None:
+    """Closing a socket with unread input resets the connection, which can discard data that it has sent."""
     a, b = Node("n1"), Node("n2")
-    await meet(a, b)
-    line = a.transport._open["n2"]
-    assert line._transport is not None
-    line._transport.pause_reading()
+    await start_cluster(a, b)
+    connection = a.transport._open["n2"]
+    assert connection._transport is not None
+    connection._transport.pause_reading()
     for number in range(20):
         assert b.transport.send("n1", append(number, 50_000))
     for number in range(10):
         assert a.transport.send("n2", append(number, 50_000))
-    line._transport.resume_reading()
+    connection._transport.resume_reading()
     await a.transport.close()
     await until(lambda: not b.transport.connected())
     assert len(b.messages()) == 10
 
 
 @on_both_loops
-async def test_close_returns_although_nobody_reads() -> None:
+async def test_close_returns_even_if_the_peer_does_not_read() -> None:
     a, b = Node("n1"), Node("n2")
-    await meet(a, b)
-    line = b.transport._open["n1"]
-    assert line._transport is not None
-    line._transport.pause_reading()
+    await start_cluster(a, b)
+    connection = b.transport._open["n1"]
+    assert connection._transport is not None
+    connection._transport.pause_reading()
     for number in range(300):
         a.transport.send("n2", append(number, 100_000))
     async with asyncio.timeout(PATIENT):
@@ -420,18 +423,18 @@ async def test_close_returns_although_nobody_reads() -> None:
 
 
 @on_both_loops
-async def test_a_member_that_cannot_be_reached_is_called_again_and_again() -> None:
+async def test_an_unreachable_member_is_redialed_until_it_answers() -> None:
     node = await Node("n1").start()
     later = Node("n2", address=f"127.0.0.1:{free_ports(1, 1)[0]}")
     broken = replace(later.member(), name="n3", incarnation=incarnation("n3"), peer="nowhere:http")
-    node.knows([node, later.member(), broken])
+    node.set_members([node, later.member(), broken])
     await asyncio.sleep(0)
     later = await later.start(later.address)
-    later.knows([node, later])
+    later.set_members([node, later])
     await until(lambda: node.is_connected("n2"))
 
 
-def test_addresses() -> None:
+def test_addresses_are_split_joined_and_validated() -> None:
     assert split_address("[::1]:7000") == ("::1", 7000)
     assert split_address(":7000") == ("", 7000)
     assert join_address("::1", 7000) == "[::1]:7000"
@@ -441,10 +444,10 @@ def test_addresses() -> None:
             split_address(wrong)
 
 
-def test_limits_are_what_the_documents_say() -> None:
+def test_the_default_peer_limits_match_the_documentation() -> None:
     assert ConnectionLimits() == ConnectionLimits(64 << 20, 5.0, 1.0)
-    check: Callable[..., Any] = type(QUICK)
-    assert (check().strangers_max, check().ping_s, check().silence_s) == (64, 1.0, 3.0)
+    defaults: Callable[..., Any] = type(QUICK)
+    assert (defaults().strangers_max, defaults().ping_s, defaults().silence_s) == (64, 1.0, 3.0)
 
 
 @on_both_loops

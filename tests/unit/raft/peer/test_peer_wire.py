@@ -1,4 +1,4 @@
-"""The wire between nodes: golden bytes, a round trip of every message, and no bytes that raise anything but WireError."""
+"""The peer wire format: golden bytes, a round trip of every message, and WireError as the only error for invalid input."""
 
 from __future__ import annotations
 
@@ -94,12 +94,12 @@ MESSAGES: st.SearchStrategy[Any] = st.one_of(
 
 
 @pytest.mark.parametrize(("value", "golden"), [*GOLDEN.items(), *FIXED], ids=lambda value: type(value).__name__)
-def test_the_bytes_are_these(value: Any, golden: str) -> None:
+def test_every_message_matches_its_golden_bytes(value: Any, golden: str) -> None:
     assert encode(value) == bytes.fromhex(golden)
     assert decode(bytes.fromhex(golden)) == value
 
 
-def test_the_table_names_every_message_and_its_fields_in_their_order() -> None:
+def test_the_wire_table_lists_every_message_and_its_fields_in_order() -> None:
     rows = {row.value: row for row in wire._ROWS}
     assert {*rows, m.Append, m.AppendReply} == {*get_args(m.Message), *get_args(wire.Control)}
     for value, row in rows.items():
@@ -110,11 +110,11 @@ def test_the_table_names_every_message_and_its_fields_in_their_order() -> None:
 
 @pytest.mark.full
 @given(MESSAGES)
-def test_what_is_written_is_read(value: Any) -> None:
+def test_every_message_round_trips(value: Any) -> None:
     assert decode(encode(value)) == value
 
 
-def test_a_hello_fits_before_the_handshake() -> None:
+def test_the_largest_hello_fits_the_pre_handshake_frame_limit() -> None:
     widest = dataclasses.replace(
         HELLO, name="n" * 32, start=wire.NUMBER_MAX, term=wire.NUMBER_MAX, last_index=wire.NUMBER_MAX, last_term=wire.NUMBER_MAX
     )
@@ -122,11 +122,11 @@ def test_a_hello_fits_before_the_handshake() -> None:
     assert len(encode(widest)) < wire.STRANGER_BYTES_MAX
     assert (
         len(encode(wire.PeerRefusal("x" * 32, "\U0001f512" * wire.DETAIL_MAX))) > wire.STRANGER_BYTES_MAX
-    )  # so it is shortened
+    )  # which is why a refusal's detail is truncated
 
 
 @given(st.binary(max_size=300))
-def test_random_bytes_are_a_value_or_a_wire_error(data: bytes) -> None:
+def test_random_bytes_either_decode_or_raise_wire_error(data: bytes) -> None:
     try:
         value = decode(data)
     except WireError:
@@ -137,18 +137,18 @@ def test_random_bytes_are_a_value_or_a_wire_error(data: bytes) -> None:
 @pytest.mark.full
 @settings(max_examples=300)
 @given(MESSAGES, st.data())
-def test_damaged_frames_are_a_value_or_a_wire_error(value: Any, data: st.DataObject) -> None:
-    whole = bytearray(encode(value))
+def test_damaged_frames_either_decode_or_raise_wire_error(value: Any, data: st.DataObject) -> None:
+    encoded = bytearray(encode(value))
     for _ in range(data.draw(st.integers(1, 4))):
-        at = data.draw(st.integers(0, len(whole) - 1))
-        whole[at] = data.draw(st.integers(0, 255))
-    part = bytes(whole[: data.draw(st.integers(0, len(whole)))])
-    for damaged in (bytes(whole), part):
+        offset = data.draw(st.integers(0, len(encoded) - 1))
+        encoded[offset] = data.draw(st.integers(0, 255))
+    truncated = bytes(encoded[: data.draw(st.integers(0, len(encoded)))])
+    for damaged in (bytes(encoded), truncated):
         try:
-            read = decode(damaged)
+            decoded = decode(damaged)
         except WireError:
             continue
-        assert decode(encode(read)) == read
+        assert decode(encode(decoded)) == decoded
 
 
 def frame(term: int = 7, **kind: Any) -> bytes:
@@ -156,18 +156,18 @@ def frame(term: int = 7, **kind: Any) -> bytes:
 
 
 def append(*terms: int, term: int = 7, prev: int = 0, prev_term: int = 0, kind: int = 1, size: int = 1, more: int = 0) -> bytes:
-    """With one entry of each of `terms`. It announces `more` entries than that."""
+    """Encode an `Append` with one entry for each of `terms`. Its header announces `more` entries too many."""
     head = struct.pack(">BQQQQQI", 1, term, prev, prev_term, 0, 0, len(terms) + more)
-    return head + b"".join(struct.pack(">QBI", each, kind, size) + bytes(size) for each in terms)
+    return head + b"".join(struct.pack(">QBI", entry_term, kind, size) + bytes(size) for entry_term in terms)
 
 
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "message"),
     [
         (b"", "kind"),
         (frame(), "kind"),
-        (b"\xfa\x01\x00", "kind"),  # field 31: of some later version
-        (b"\x0a", "no frame"),
+        (b"\xfa\x01\x00", "kind"),  # field 31, as from a later version
+        (b"\x0a", "invalid frame"),
         (frame(1 << 63, pre_vote=pb.PreVote()), "term"),
         (frame(0, pre_vote=pb.PreVote()), "term"),
         (append(term=0), "term"),
@@ -175,7 +175,7 @@ def append(*terms: int, term: int = 7, prev: int = 0, prev_term: int = 0, kind: 
         (frame(pre_vote=pb.PreVote(last_index=1 << 63)), "last_index"),
         (b"\x02" + bytes(33 + 65), "digest"),
         (b"\x02\x80" + bytes(32), "number"),
-        (b"\x02" + bytes(32), "no frame"),
+        (b"\x02" + bytes(32), "invalid frame"),
         (frame(image_offer=pb.ImageOffer(index=1, size=1)), "checksum"),
         (frame(image_offer=pb.ImageOffer(index=1, checksum=b"x")), "size"),
         (frame(image_pull=pb.ImagePull()), "index"),
@@ -188,8 +188,8 @@ def append(*terms: int, term: int = 7, prev: int = 0, prev_term: int = 0, kind: 
         (frame(0, refusal=pb.Refusal(reason="protocol")), "detail"),
         (append(7, more=-1), "cover"),
         (append(7)[:-1], "cover"),
-        (append(7, more=1), "no frame"),
-        (append()[:-1], "no frame"),
+        (append(7, more=1), "invalid frame"),
+        (append()[:-1], "invalid frame"),
         (append(7, 6), "term"),
         (append(8), "term"),
         (append(0), "term"),
@@ -203,12 +203,12 @@ def append(*terms: int, term: int = 7, prev: int = 0, prev_term: int = 0, kind: 
     ],
     ids=lambda value: value[:20],
 )
-def test_what_no_node_may_say_is_refused(data: bytes, why: str) -> None:
-    with pytest.raises(WireError, match=why):
+def test_decode_refuses_invalid_frames(data: bytes, message: str) -> None:
+    with pytest.raises(WireError, match=message):
         decode(data)
 
 
-def test_a_million_empty_entries_are_refused_before_they_are_made() -> None:
+def test_an_excessive_entry_count_is_refused_before_entries_are_decoded() -> None:
     count = wire.ENTRIES_MAX + 1
     with pytest.raises(WireError, match="limit"):
         decode(append(more=count))
@@ -232,31 +232,31 @@ def test_a_million_empty_entries_are_refused_before_they_are_made() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_would_be_refused_is_not_sent(value: Any) -> None:
+def test_encode_refuses_invalid_messages(value: Any) -> None:
     with pytest.raises(WireError):
         encode(value)
 
 
-def test_the_largest_entry_passes() -> None:
+def test_the_largest_entry_round_trips() -> None:
     append = m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, bytes(PAYLOAD_MAX)),))
     assert decode(encode(append)) == append
 
 
 @pytest.mark.full
 @given(st.lists(st.binary(max_size=50), max_size=20), st.data())
-def test_frames_are_found_wherever_the_stream_is_cut(frames: list[bytes], data: st.DataObject) -> None:
+def test_frames_are_reassembled_however_the_stream_is_split(frames: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(map(wire.framed, frames))
-    splitter, found, at = wire.FrameSplitter(), [], 0
-    while at < len(stream):
+    splitter, received, offset = wire.FrameSplitter(), [], 0
+    while offset < len(stream):
         size = data.draw(st.integers(1, 40))
-        splitter.feed(stream[at : at + size])
-        at += size
-        while (one := splitter.take()) is not None:
-            found.append(one)
-    assert found == frames
+        splitter.feed(stream[offset : offset + size])
+        offset += size
+        while (payload := splitter.take()) is not None:
+            received.append(payload)
+    assert received == frames
 
 
-def test_a_length_beyond_the_limit_ends_it_before_its_bytes_are_there() -> None:
+def test_an_oversized_frame_is_refused_from_its_length_prefix_alone() -> None:
     splitter = wire.FrameSplitter()
     splitter.feed(struct.pack(">I", 1 << 30) + b"x")
     with pytest.raises(WireError, match="1073741824 bytes"):
@@ -264,7 +264,7 @@ def test_a_length_beyond_the_limit_ends_it_before_its_bytes_are_there() -> None:
     assert len(splitter._buffer) < 100
 
 
-def test_the_limit_holds_from_the_next_frame_on() -> None:
+def test_a_changed_frame_limit_applies_to_the_next_frame() -> None:
     splitter = wire.FrameSplitter(limit=2)
     splitter.feed(wire.framed(b"ab") + wire.framed(b"abc"))
     assert splitter.take() == b"ab"
