@@ -4,7 +4,7 @@ The arguments go to pytest, which runs the tests in parallel.
 
 - tests/groups.py says which tests share a worker, and in which order they start.
 - Each worker has its own mount namespace (tests/own_mounts.py).
-- The run has its own folder. Processes and mounts that the tests leave behind are ended and named, also after an interrupt.
+- The run has its own folder. Processes and mounts that the tests leave behind are removed and listed, even after an interrupt.
 - Without `--full`, random tests start from the same seeds each time, so that a failure comes from the change under test.
 
 The exit code is pytest's.
@@ -32,7 +32,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 #: The run is stuck when no worker has reported anything for longer than any test's own time limit.
 STUCK_S: Final = 1500
-#: CI may show only the end of the output, so each stack is one line, and only so many are printed of each kind.
+#: CI may show only the end of the output, so each stack is one line, and their number and depth are limited.
 _STACKS_MAX: Final = 8
 _FRAMES_MAX: Final = 12
 
@@ -59,7 +59,7 @@ class Watchdog:
     def _end_run(self, *_: object) -> None:
         for dump in self._folder.glob("*.stacks"):
             if int(dump.stem) != os.getpid():
-                with contextlib.suppress(OSError):  # it has ended
+                with contextlib.suppress(OSError):  # the worker has exited
                     self.stacks += stacks_of(int(dump.stem), dump)
         sweep(self._folder, f"no progress for {self._limit_s} s")
 
@@ -72,13 +72,13 @@ class Watchdog:
 
 
 def stacks_of(pid: int, dump: Path) -> list[str]:
-    """Lines that say where a worker's threads are. `dump`: its file of tests/worker_stacks.py."""
+    """Return a summary of a worker's Python and kernel stacks. `dump` is the file to which tests/worker_stacks.py writes."""
     threads = list(Path(f"/proc/{pid}/task").iterdir())
     kernel = []
     for thread in threads:
         with contextlib.suppress(OSError):  # reading it needs CAP_SYS_ADMIN
             kernel.append(re.findall(r"\] ([\w.]+)", (thread / "stack").read_text()))
-    for thread in threads:  # one that waits for a mount handles no signal
+    for thread in threads:  # try each thread, since a thread that is blocked on a mount handles no signals
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(thread.name), signal.SIGPWR)
         time.sleep(0.5)
@@ -96,11 +96,11 @@ def stacks_of(pid: int, dump: Path) -> list[str]:
 
 
 def sweep(folder: Path, reason: str) -> None:
-    """Unmount what is below the run's folder, kill the processes that have inherited the folder, and name both."""
+    """Unmount everything below the run's folder, and kill the processes whose environment names it. Print each action."""
     mark = f"KEELFS_TEST_DIR={folder}".encode()
     commands = {}
     for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+        with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
             if mark in (process / "environ").read_bytes().split(b"\0"):
                 commands[int(process.name)] = (process / "cmdline").read_text(errors="replace").replace("\0", " ").strip()
     for pid in (*commands, os.getpid()):
@@ -113,7 +113,7 @@ def sweep(folder: Path, reason: str) -> None:
 
 
 def unmount_below(folder: Path, pid: int, reason: str) -> None:
-    """In the mount namespace of that process."""
+    """Force-unmount everything below `folder` in the mount namespace of process `pid`."""
     for line in reversed(Path(f"/proc/{pid}/mountinfo").read_text().splitlines()):
         mountpoint = line.split()[4]
         if mountpoint.startswith(f"{folder}/"):

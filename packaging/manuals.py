@@ -54,18 +54,20 @@ def _page(name: str, number: int, summary: str, sections: dict[str, str]) -> str
 def command_pages(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield the name and the text of the command's page, and of the pages of its subcommands."""
     name, sections = "-".join(words), defaultdict[str, str](str)
-    below = {word: one for word, one in sorted(getattr(command, "commands", {}).items()) if not one.hidden}
-    sections["Synopsis"] = _prose(" ".join((*words, "[OPTIONS]", *(["COMMAND"] if below else metavars.usage(command)))))
+    subcommands = {
+        word: subcommand for word, subcommand in sorted(getattr(command, "commands", {}).items()) if not subcommand.hidden
+    }
+    sections["Synopsis"] = _prose(" ".join((*words, "[OPTIONS]", *(["COMMAND"] if subcommands else metavars.usage(command)))))
     sections["Description"] = _prose(command.help)
-    for word, one in below.items():
-        sections["Commands"] += _item(f"{name}-{word}(1)", f"{_summary(one)}.")
-        yield from command_pages(one, (*words, word))
-    for one in command.params:
-        if one.param_type_name == "argument":
-            sections["Arguments"] += _item(metavars.of_argument(one), one.help or "")
-        elif not one.hidden:
-            flags, text = one.get_help_record(typer.Context(command))
-            sections[heading_of(one)] += _item(re.sub(r"<[\w ]+>", metavars.of_option(one), flags), text)
+    for word, subcommand in subcommands.items():
+        sections["Commands"] += _item(f"{name}-{word}(1)", f"{_summary(subcommand)}.")
+        yield from command_pages(subcommand, (*words, word))
+    for parameter in command.params:
+        if parameter.param_type_name == "argument":
+            sections["Arguments"] += _item(metavars.of_argument(parameter), parameter.help or "")
+        elif not parameter.hidden:
+            flags, text = parameter.get_help_record(typer.Context(command))
+            sections[heading_of(parameter)] += _item(re.sub(r"<[\w ]+>", metavars.of_option(parameter), flags), text)
     if command.epilog:
         sections["Examples"] = f".EX\n{_escaped(textwrap.dedent(command.epilog))}\n.EE"
     sections["See also"] = _prose(f"{'-'.join(words[:-1])}(1)" if words[1:] else "mount.keelfs(8)")
@@ -75,7 +77,7 @@ def command_pages(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, s
 def helper_page(name: str) -> str:
     """Return the page of the mount helper, under one of its names."""
     _, usage, description = str(mount_helper.__doc__).split("\n\n", 2)
-    options = sorted((*(f"{one}=" for one in mount_helper.SETTINGS), *mount_helper.SWITCHES, *mount_helper.KERNELS))
+    options = sorted((*(f"{setting}=" for setting in mount_helper.SETTINGS), *mount_helper.SWITCHES, *mount_helper.KERNELS))
     texts = {
         "Synopsis": usage,
         "Description": description,
@@ -93,7 +95,7 @@ def write(share: Path) -> None:
     }
     for shell, name in _COMPLETIONS.items():
         files[name] = get_completion_script(prog_name="keelfs", complete_var="_KEELFS_COMPLETE", shell=shell) + "\n"
-    files[_COMPLETIONS["zsh"]] += "_keelfs_completion\n"  # zsh loads the file at the first Tab, which needs an answer too
+    files[_COMPLETIONS["zsh"]] += "_keelfs_completion\n"  # zsh loads the file at the first Tab, which must complete too
     for name, text in files.items():
         (share / name).parent.mkdir(parents=True, exist_ok=True)
         (share / name).write_bytes(gzip.compress(text.encode(), mtime=0) if name.endswith(".gz") else text.encode())

@@ -244,7 +244,7 @@
       block:
         # Failing backups are no obstacle: the restart may bring the credentials that they lack.
         - &all_work
-          name: Wait until all voters work together
+          name: Wait until all voters are healthy
           ansible.builtin.command: "{{ as_admin }} status --json {{ servers }}"
           delegate_to: localhost
           register: status
