@@ -12,6 +12,7 @@ from typing import Any, Final
 import grpc
 
 from keelfs.config.settings import settings
+from keelfs.protocol.grpc_errors import trailers_of
 from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos.meta_service_pb2_grpc import MetaStub
 
@@ -45,12 +46,14 @@ class GrpcClient:
         if hasattr(request, "request_id") and not request.request_id:
             request.request_id = str(uuid.uuid4())
         deadline_s = time.monotonic() + _PATIENCE_S
-        while True:
+        for attempt in itertools.count():
+            # A blocking channel handles its socket only while some call waits. If all calls failed at once, the channels would
+            # never finish reconnecting. So once every node has failed, the attempts wait for a connection.
+            have_all_failed = attempt >= len(self._channels)
             try:
-                return getattr(next(self._stubs), method)(request, timeout=_ATTEMPT_S)
+                return getattr(next(self._stubs), method)(request, timeout=_ATTEMPT_S, wait_for_ready=have_all_failed)
             except grpc.RpcError as error:
                 if error.code() not in _OUTCOME_UNKNOWN or time.monotonic() > deadline_s:
-                    trailers: Any = error.trailing_metadata()
-                    number = int(dict(trailers).get("keelfs-errno", errno.EIO))
+                    number = int(trailers_of(error).get("keelfs-errno", errno.EIO))
                     raise OSError(number, f"{method}: {error.code().name}: {error.details()}") from error
             time.sleep(_PAUSE_S)
