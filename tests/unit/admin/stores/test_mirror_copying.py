@@ -702,6 +702,25 @@ def test_a_removed_or_uncopyable_sample_is_no_loss(mirror: Mirror, monkeypatch: 
     assert (scans.call_count, any(report.trouble for report in mirror.reports)) == (2, False)
 
 
+def test_a_late_probe_of_a_replaced_sample_causes_no_scan(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    first_samples: dict[object, object] = {}
+
+    def report_the_first_samples(probe: Mock, _stores: object, _group: int, samples: dict[object, object]) -> None:
+        first_samples.update(first_samples or samples)
+        probe.missing = dict(first_samples) if 1 not in mirror.used else {}
+
+    def remove() -> None:
+        del mirror.used[1]
+        mirror.own.delete([object_key("v", 1, 0, 7)])
+
+    mirror.write(1, 7)
+    mirror.write(2, 7)
+    monkeypatch.setattr(mirror, "slices_in_use", scans := Mock(wraps=mirror.slices_in_use))
+    monkeypatch.setattr(f"{mirror_copying.__name__}._OwnStoreProbe.start", report_the_first_samples)
+    follow_through(mirror, *IDLE, remove, *IDLE)
+    assert scans.call_count == 2
+
+
 def test_the_volumes_take_turns_in_the_probes(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers, [first] = range(1, 6), mirror.own_volumes()
     for number in numbers:
