@@ -141,6 +141,7 @@ class Changes:
         self._before_retry = before_retry
         self._source = self._all()
         self.position = after
+        self.has_gap = False  # with `once`: a period in which the cluster was a mirror has been skipped
 
     def __iter__(self) -> Iterator[Change]:
         return self._source
@@ -191,6 +192,7 @@ class Changes:
         return request
 
     def _take(self, told: changelog_pb2.Changes) -> Iterator[Change]:
+        self.has_gap |= told.has_gap
         for one in told.changes:
             change = Change.of(one)
             if self.position is None or change.position > self.position:

@@ -92,6 +92,7 @@ class Changes(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
+    HAS_GAP_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """All matching changes up to this index have been sent. To resume, pass it as `after`. An entry with about 2 MiB of changes
     or more spans several messages, and only the last one advances this to its index. So after resuming, skip the changes whose
@@ -101,6 +102,10 @@ class Changes(_message.Message):
     """The chain digest at `index`."""
     now_ns: _builtins.int
     """The steady time of the node's last entry."""
+    has_gap: _builtins.bool
+    """Set in one message of a volume's history (`once`), when it first reaches a period in which this cluster was a mirror. Only
+    the other site has the changes of such a period. Without `once`, the stream fails at that point.
+    """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]:
         """The next changes, in order."""
@@ -112,10 +117,11 @@ class Changes(_message.Message):
         index: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         now_ns: _builtins.int = ...,
+        has_gap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "digest", b"digest", "index", b"index", "now_ns", b"now_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "digest", b"digest", "has_gap", b"has_gap", "index", b"index", "now_ns", b"now_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ class ChangeQuery(NamedTuple):
 class FoundChanges(NamedTuple):
     changes: list[Change]  # the newest first
     older: Position | None  # where to continue; None: the search has reached the oldest record
+    has_gap: bool  # the searched part includes a period in which this cluster was a mirror
 
 
 def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
@@ -39,6 +40,7 @@ def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float])
     start = end = min(before.index if before.item else before.index - 1, kept.last)
     oldest, width, words = max(kept.first, 1), _FIRST_WIDTH, wanted.text.lower().split()
     found: list[changelog_pb2.Change] = []
+    has_gap = False
     while end >= oldest and len(found) <= SHOWN_MAX and (clock() < ends_s or end == start):
         after = max(end - width, oldest - 1)
         request = changelog_pb2.WatchRequest(
@@ -49,6 +51,7 @@ def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float])
         next(pieces)  # only the position; the round trip says nothing about the window's cost
         began_s = clock()
         for told in pieces:
+            has_gap |= told.has_gap
             window += [one for one in told.changes if (one.index, one.item) < before and _matches(one, words)]
             if width > 1 and told.index < end and clock() > began_s + _WINDOW_S:
                 width = max(width // _GROWTH**2, 1)
@@ -58,8 +61,8 @@ def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float])
             end, width = after, width * _GROWTH if clock() < began_s + _WINDOW_S / _GROWTH else width
     changes = list(map(Change.of, found[:SHOWN_MAX]))
     if len(found) > SHOWN_MAX:
-        return FoundChanges(changes, changes[-1].position)
-    return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None)
+        return FoundChanges(changes, changes[-1].position, has_gap)
+    return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None, has_gap)
 
 
 def _matches(change: changelog_pb2.Change, words: list[str]) -> bool:

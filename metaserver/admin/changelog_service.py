@@ -140,6 +140,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if until is not None and after >= until:
             return
         reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
+        has_gap = False
         async for piece in self._pieces(after, digest, reader):
             if call.tenant is not None and call.tenant.wider:
                 call.tops(request.volume)  # raises once the token's directory is out of reach, which also ends a mount's stream
@@ -158,11 +159,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                         found, size = [], 0
                     found.append(change)
                     size += change.ByteSize()
-                if describer.has_met_mirroring and wanted.volume and not request.once:
-                    yield self._changes(found, after, digest)
-                    why = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
-                    advice = "compare the tree itself, and watch the site that owns the data now, without a position"
-                    raise AdminError(errno.ERANGE, "mirror", f"{why}; {advice}")
+                if describer.has_met_mirroring and wanted.volume and not has_gap:
+                    yield self._changes(found, after, digest, has_gap=request.once)
+                    found, size, has_gap = [], 0, True
+                    if not request.once:
+                        why = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
+                        advice = "compare the tree itself, and watch the site that owns the data now, without a position"
+                        raise AdminError(errno.ERANGE, "mirror", f"{why}; {advice}")
                 after, digest = record.index, record.digest
                 if size >= _MESSAGE_BYTES:
                     yield self._changes(found, after, digest)
@@ -186,8 +189,12 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             raise AdminError(errno.EOPNOTSUPP, "no-changelog", "this node keeps no changelog (--changelog-size 0)")
         return self._changelog
 
-    def _changes(self, found: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
-        return changelog_pb2.Changes(changes=found, index=index, digest=digest, now_ns=machine.last_time(self._txn))
+    def _changes(
+        self, found: list[changelog_pb2.Change], index: int, digest: bytes, *, has_gap: bool = False
+    ) -> changelog_pb2.Changes:
+        return changelog_pb2.Changes(
+            changes=found, index=index, digest=digest, now_ns=machine.last_time(self._txn), has_gap=has_gap
+        )
 
     async def _wanted(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
         """The filter for a request. Raises AdminError, FsError, ReplicationError."""

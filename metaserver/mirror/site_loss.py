@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from keelfs.protos import changelog_pb2
 
+# These texts are part of the protocol: the other site and the command line compare them, so do not reword them.
 LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
 #: Advice when the source no longer has the next records.
 ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"

@@ -150,11 +150,18 @@ def watch(
             first = Position(client.changelog_stat(name).first - 1) if history else None
             with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as its:
                 yield from its
+                _report_gap(its, name)
 
         # With threads, `changes` could not be closed while one of them reads it.
         sources = [of_tree(volume, path, ""), *(of_tree(one.volume, b"", one.path) for one in attached)] if cross else [changes]
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
+        _report_gap(changes, volume)
+
+
+def _report_gap(changes: Changes, volume: str) -> None:
+    if changes.has_gap:
+        say(f"this history of {volume} omits the time when this cluster was a mirror; ask the other site for those changes")
 
 
 def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:

@@ -75,6 +75,7 @@ def test_a_failback_copies_only_what_is_missing_and_the_backups_follow(home: Pat
         west.unmount("mnt")
         at_west = blocks(west)
         assert switch_to(east)["epoch"] == switch_to(east)["epoch"] == 2
+        assert "omits the time when this cluster was a mirror" in keelfs("watch", "--history", east.url).stderr
         assert before <= blocks(east)
         assert len(blocks(east) - before) == len(DATA) // BLOCK
         assert blocks(west) == at_west
