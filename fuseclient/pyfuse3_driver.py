@@ -263,6 +263,7 @@ class Adapter(pyfuse3.Operations):
             try:
                 await self._truncations.check(ino, handle, caller.pid)
             except FsError as unasked:
+                self._truncations.forget(ino, handle)
                 raise pyfuse3.FUSEError(unasked.errno) from None
         try:
             made = await self._ask("setattr", ino, changes, handle, caller)

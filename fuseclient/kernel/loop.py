@@ -495,6 +495,8 @@ class KernelDriver:
         if code == errno.ESTALE:
             self._port.operations.looks_again(caller.pid)
         self._send_error(unique, code)
+        if route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
+            self._port.truncations.forget(ino, request.fh)  # only now: until the answer, a successor would need the mark
 
     def _send_error(self, unique: int, code: int) -> None:
         self._refusal = (unique, code)

@@ -36,13 +36,13 @@ class Truncations:
             self._save(mark, False)
 
     async def check(self, ino: int, fh: int, pid: int) -> None:
-        """Raise FsError if a truncation through this handle seems to be the kernel's own."""
+        """Raise FsError if a truncation through this handle seems to be the kernel's own. Then answer, and call `forget`."""
         is_wanted = await wants_truncation(pid)
         if is_wanted is None:
             is_wanted = _mark(ino, fh) not in self._marks
-        self.forget(ino, fh)
         if not is_wanted:
             raise FsError(errno.EINTR)
+        self.forget(ino, fh)
 
 
 def _mark(ino: int, fh: int) -> bytes:

@@ -86,6 +86,9 @@ class RecordingDriver(KernelDriver):
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
         if not self._resends:
+            for volume in self._tree:  # no record says which handles the refused writes have used
+                for ino, fh in volume.records.inherited_writers:
+                    self._port.truncations.write_failed(ino, fh)
             for unique, (opcode, _) in self._recorded.tries.items():
                 self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
         self._port.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
@@ -137,10 +140,10 @@ class RecordingDriver(KernelDriver):
         if opcode in _CHANGING:
             self._recorded.begin(unique & _NUMBER)
         if unique & p.UNIQUE_RESEND and opcode in self._routes:
-            return self._receive_again(size, opcode, unique)
+            return self._receive_again(size, opcode, unique, nodeid)
         return super()._receive(size)
 
-    def _receive_again(self, size: int, opcode: int, unique: int) -> float:
+    def _receive_again(self, size: int, opcode: int, unique: int, nodeid: int) -> float:
         number, now_s = unique & _NUMBER, time.monotonic()
         opened = self._opened_by.pop(number, None)
         if opened is not None:  # the kernel never got this handle
@@ -150,6 +153,8 @@ class RecordingDriver(KernelDriver):
             _log.error(
                 "a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name
             )
+            if opcode == Opcode.WRITE:
+                self._port.note_failure(nodeid, self._routes[opcode].decode(self._frame, size))
             self._send_error(unique, errno.EIO)
             return now_s
         self._recorded.note_try(number, blame + _BLAME_MAX // TRIES_MAX, now_s)

@@ -76,6 +76,7 @@ class VolumeRecords:
         self._load(found)
         #: What earlier workers held, even if the session turns out to be over.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
+        self.inherited_writers = [(handle.ino, fh) for fh, handle in self.handles.items() if flags_of(fh) & os.O_ACCMODE]
         if self.changes.session is None:
             self.end_session()
         opened = {handle.ino for handle in self.handles.values()}

@@ -7,6 +7,7 @@ COUNTERS is a file with two numbers. Each step counts down the first that is not
 
 Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
 The service refuses a batch with a file named REFUSED, but not its single changes.
+With HIDDEN in the environment, it cannot see the system calls of programs, and every worker dies at a write of POISON.
 """
 
 from __future__ import annotations
@@ -21,14 +22,16 @@ from typing import Any, Final
 POISON: Final = "poison"
 REFUSED: Final = "refused"
 OLD_KERNEL: Final = "KEEL_TEST_OLD_KERNEL"
+HIDDEN: Final = "KEEL_TEST_HIDDEN"
 
 
 def main() -> None:
     import keelfs.cli.main
     import keelfs.fuseclient.mount
+    from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.namespace import Namespace
     from keelfs.client.session.sender import RequestSender
-    from keelfs.fuseclient.kernel import loop
+    from keelfs.fuseclient.kernel import callers, loop
     from keelfs.fuseclient.kernel.negotiation import WANTED
     from keelfs.fuseclient.kernel.protocol import InitFlag
     from keelfs.fuseclient.takeover.driver import RecordingDriver
@@ -61,6 +64,9 @@ def main() -> None:
     wrap(Namespace, "lookup", before=poisoned)
     if os.environ.get(OLD_KERNEL):
         vars(keelfs.fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
+    if os.environ.get(HIDDEN):
+        vars(callers)["_syscall_of"] = lambda pid: ""
+        wrap(FileIo, "write", before=lambda io, ino, fh, offset, data, *_: poisoned(io, ino, data, None))
     sys.argv = ["keelfs", *sys.argv[5:]]
     keelfs.cli.main.main()
 

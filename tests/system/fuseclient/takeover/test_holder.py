@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import os
@@ -175,6 +176,25 @@ def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeyp
                 (mount.path / mortal.POISON).stat()
             with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
                 waiting.result()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("old_kernel", ["", "1"], ids=["blamed", "old-kernel"])
+def test_a_write_that_a_successor_fails_cuts_off_no_appends(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, old_kernel: str
+) -> None:
+    monkeypatch.setitem(cluster.env, mortal.OLD_KERNEL, old_kernel)
+    monkeypatch.setitem(cluster.env, mortal.HIDDEN, "1")
+    mount = Mortal(cluster, f"hidden{old_kernel}")
+    (shared := cluster.mountpoint / mount.name).write_bytes(b"first")
+    with mounted(mount), open(mount.path / shared.name, "r+b", buffering=0) as writer:
+        fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)
+        with shared.open("ab") as appender:
+            appender.write(b" second")
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+            os.pwrite(writer.fileno(), mortal.POISON.encode(), 1 << 20)
+        assert shared.read_bytes() == b"first second"
+        assert ctypes.CDLL(None).ftruncate(writer.fileno(), ctypes.c_long(2)) == 0  # os.ftruncate would hide an EINTR
 
 
 @pytest.mark.parametrize("damage", ["truncated", pytest.param("missing", marks=pytest.mark.full)])

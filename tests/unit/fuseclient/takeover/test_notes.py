@@ -63,6 +63,9 @@ async def test_a_successor_refuses_a_hidden_callers_truncation_only_after_a_fail
     await reopen().truncations().check(2, 8, pid=0)
     with pytest.raises(FsError):
         await reopen().truncations().check(2, 7, pid=0)
+    with pytest.raises(FsError):  # the worker has died before it could send the refusal
+        await reopen().truncations().check(2, 7, pid=0)
+    reopen().truncations().forget(2, 7)
     await reopen().truncations().check(2, 7, pid=0)
 
 
