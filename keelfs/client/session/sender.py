@@ -102,7 +102,8 @@ class RequestSender:
             error = terms_check.refusal(terms, request, change=change)
         if error is not None:
             refused: asyncio.Future[pb.Response] = answer or self._loop.create_future()
-            refused.set_exception(type(error)(error.errno, error.detail))
+            if not refused.done():  # its caller may have been cancelled while it waited in the journal
+                refused.set_exception(type(error)(error.errno, error.detail))
             return refused
         deadline_s = NEVER if timeout_s is None else self._deadline(timeout_s)
         asked_s = 0.0 if deferred or self._session.round_trips is None else lease_time()

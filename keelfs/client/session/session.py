@@ -142,7 +142,8 @@ class Session:
             self._add_condition(request)
         body = request.SerializeToString()
         if len(body) > self._limits.request_bytes:
-            future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
+            if not future.done():  # `answer` may have been cancelled
+                future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
             return future
         if change:
             self._last_seq = seq

@@ -455,6 +455,15 @@ async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: S
     assert await both.two.read("d/f") == OLD
 
 
+async def test_the_refusal_of_a_cancelled_follower_raises_nothing(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exception would end the replay that passes it on, and leave the journal stopped."""
+    sender, cancelled = both.one.meta.sender, asyncio.get_running_loop().create_future()
+    cancelled.cancel()
+    with monkeypatch.context() as patch:
+        patch.setattr(sender, "error", FsError(errno.EACCES, "denied"))
+        assert sender.send(pb.Request(setattr={"ino": 2}), change=True, answer=cancelled).cancelled()
+
+
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after a takeover."""
     monkeypatch.setattr(both.one.aside_files, "names", dict)

@@ -155,6 +155,8 @@ async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
     session = Session(FrameLimits(request_bytes=100))
     with pytest.raises(FsError, match="E2BIG"):
         await session.submit(mkdir(b"x" * 200), change=True)
+    (cancelled := asyncio.get_running_loop().create_future()).cancel()
+    session.submit(mkdir(b"x" * 200), change=True, answer=cancelled)
     session.submit(mkdir(), change=True)
     frame = frame_of(session)
     assert frame is not None
