@@ -244,7 +244,10 @@ class Elections(Upstream):
     def _step_to(self, term: int, voted_for: str) -> None:
         """Like _follow, but saves the vote for the new term in the same durable write."""
         self.set_term(term, voted_for)
+        election_at, was_leader = self._election_at, self.role == LEADER
         self._follow(term, None)
+        if not was_leader:  # a leader has no running timer to keep
+            self._election_at = election_at
 
     def _on_vote_reply(self, sender: str, message: VoteReply) -> None:
         if message.term > self.term:

@@ -104,6 +104,14 @@ def test_5_2_a_candidate_has_its_own_vote_also_after_a_restart() -> None:
     assert lab.ask("n3", vote_request(lab, 2), VoteReply) == VoteReply(2, False)
 
 
+@pytest.mark.parametrize("granted", [False, True])
+def test_5_2_a_vote_in_a_newer_term_delays_the_election_only_if_it_is_granted(granted: bool) -> None:
+    lab = Lab(1, 1)
+    lab.node._election_at = due = lab.now + TIMING.election_min_s / 2
+    assert lab.ask("n2", Vote(2, 2 if granted else 1, 1, False), VoteReply) == VoteReply(2, granted)
+    assert (lab.node._election_at > due) == granted
+
+
 def test_a_vote_is_on_the_disk_before_it_is_answered() -> None:
     lab = Lab(1, 1)
     seen = []
