@@ -156,6 +156,7 @@ class GrowthLimits:
         if (session.id, seq) in self._steps:
             return
         if self._used_bytes(session.volume) + self._steps_bytes[session.volume] + size > 2 * VAST_BYTES:
+            self.end(session.id, session.volume, seq, answered=False)  # the window may have been charged
             raise FsError(errno.ENOSPC, f"the volume is too full to allocate more than {STEP_BYTES} bytes at once")
         self._steps[session.id, seq] = size
         self._steps_bytes[session.volume] += size
