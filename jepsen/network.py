@@ -190,6 +190,12 @@ class Lab:
             self.sever(one, other)
             self.sever(other, one)
 
+    def uncut(self, one: str, others: Iterable[str]) -> None:
+        """Undo one `cut`, and leave all other faults in place."""
+        for other in others:
+            for source, target in ((one, other), (other, one)):
+                self._filter(target, "-D", "INPUT", "-s", self.address[source], "-j", "DROP")
+
     def lose(self, share: float) -> None:
         """This share of all packets of all hosts vanishes."""
         for host in self.address:

@@ -67,7 +67,7 @@ def flapping(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
         cluster.lab.cut(leader, _others(cluster, leader))
         time.sleep(rng.uniform(0.1, 0.8))
         count += cluster.lab.caught()
-        cluster.lab.heal()
+        cluster.lab.uncut(leader, _others(cluster, leader))
         time.sleep(rng.uniform(0.1, 0.5))
     return caught(cluster, leader, count)
 

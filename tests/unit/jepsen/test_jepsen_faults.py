@@ -7,15 +7,17 @@ import re
 import signal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from jepsen.cluster import wait_for
 from jepsen.disk import Disk
-from jepsen.faults import disks
+from jepsen.faults import disks, networks
 from jepsen.faults.fault import Fault, NoEffect, told
 from jepsen.janitor import unmount
 from jepsen.nemeses import NEMESES
+from jepsen.network import Lab
 from jepsen.programs import Program
 from jepsen.run import Plan, hosts, suits
 
@@ -28,6 +30,23 @@ def test_one_fault_may_hide_another() -> None:
     """No packet of a dead node is lost."""
     faults = [Fault("n1", lambda: "dead"), Fault("10% of all packets", lambda: "")]
     assert told(faults) == "n1 (dead); 10% of all packets (hidden by the others)"
+
+
+def test_flapping_leaves_the_other_faults_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    rules: list[tuple[object, ...]] = []
+
+    def iptables(host: str, action: str, *rule: object) -> None:
+        assert action in ("-A", "-D")
+        (rules.append if action == "-A" else rules.remove)((host, *rule))
+
+    lab = Lab(["n1", "n2", "n3"], [])
+    monkeypatch.setattr(lab, "_filter", iptables)
+    monkeypatch.setattr(lab, "caught", lambda: 1)
+    monkeypatch.setattr(networks, "time", Mock())
+    lab.cut("n2", ["n1", "n3"])
+    before = sorted(rules)
+    networks.flapping(Mock(lab=lab, nodes=["n1", "n2", "n3"]), "n1", random.Random(0))
+    assert sorted(rules) == before
 
 
 def test_a_fault_without_evidence_is_none() -> None:
