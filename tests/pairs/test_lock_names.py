@@ -23,6 +23,7 @@ def take_unsent_lock(stage: Stage, gate: Path) -> Path:
     """Take a lock on the first mount, and return its path on the second."""
     stage.cluster.mount_patch = slow_mount.__name__
     stage.cluster.options += ("--session-ttl", "60s")
+    stage.cluster.nodes = {node.name: stage.cluster.process(node) for node in stage.cluster.plan.nodes}
     stage.start()
     here, there = (top / "leased" / "lock" for top in stage.tops)
     here.parent.mkdir()

@@ -6,15 +6,18 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shutil
 import socket
 import ssl
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from keelfs.tls.certificates import CA_NAME, make_all, make_ca, make_node
+from keelfs.raft.peer.peer_wire import FrameSplitter, Hello, PeerRefusal, decode, encode, framed
+from keelfs.tls.certificates import CA_NAME, make_all, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.waiting import wait_for
@@ -142,7 +145,9 @@ def test_certificates_of_another_cluster_expired_ones_and_none_open_no_port(clus
     make_all(other, ["n1"], ["127.0.0.1"], ["admin"])
     ours = cluster.plan.certs / f"{CA_NAME}.crt"
     expired = tmp_path / "expired"
-    make_ca(expired, clock=lambda: 0.0)
+    expired.mkdir()
+    for file in (ours, ours.with_suffix(".key")):
+        shutil.copy(file, expired)
     make_node(expired, "n1", ("127.0.0.1",), days=1, clock=lambda: 0.0)
     strangers = {
         "another cluster's node": TlsFiles.of(other, "n1"),
@@ -153,11 +158,25 @@ def test_certificates_of_another_cluster_expired_ones_and_none_open_no_port(clus
     with unharmed(cluster):
         for name, kind, address in addresses(cluster):
             for who, files in strangers.items():
-                if files is not None or kind != "listen":  # there, a token may follow the handshake
+                if files is not None or kind == "peer":  # elsewhere, a token may follow the handshake
                     assert refused(address, a_context(ours, files)), (who, name, kind)
         env = {name: value for name, value in cluster.env.items() if not name.startswith("KEELFS_TLS")}
         done = keelfs("compact", cluster.url, "--tls-ca", ours, check=False, env=env)
         assert (done.returncode, "neither a KeelFS certificate nor a token" in done.stderr) == (12, True), done.stderr
+
+
+def refusal_of_claim(address: tuple[str, int], context: ssl.SSLContext, name: str) -> str:
+    """Claim to be the node `name` at a peer port, and return the text of the refusal."""
+    splitter = FrameSplitter()
+    with socket.create_connection(address, timeout=10) as plain, context.wrap_socket(plain) as connection:
+        while data := connection.recv(65536):
+            splitter.feed(data)
+            for frame in map(decode, iter(splitter.take, None)):
+                if isinstance(frame, PeerRefusal):
+                    return frame.detail
+                assert isinstance(frame, Hello)
+                connection.sendall(framed(encode(replace(frame, name=name))))
+    return ""
 
 
 def test_a_client_and_another_node_are_no_peer(cluster: Cluster) -> None:
@@ -168,8 +187,9 @@ def test_a_client_and_another_node_are_no_peer(cluster: Cluster) -> None:
     with unharmed(cluster):
         for node in cluster.plan.nodes:
             host, _, port = node.peer.rpartition(":")
-            for name in ("admin", "n3"):
+            for name, why in (("admin", "not of a node"), ("n3", "its certificate is that of n3")):
                 context = a_context(ours, TlsFiles.of(certs, name))
+                assert why in refusal_of_claim((host, int(port)), context, "n2" if node.name == "n1" else "n1")
                 with (
                     contextlib.suppress(ssl.SSLError, ConnectionError),
                     socket.create_connection((host, int(port)), timeout=10) as plain,

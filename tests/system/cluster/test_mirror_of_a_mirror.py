@@ -51,12 +51,15 @@ def test_a_third_site_with_the_data_of_one_directory(home: Path) -> None:
         assert status(last)["only"] == [f"{VOLUME}/kept"]
         assert "missing" not in keelfs("fsck", last.url).stdout
 
+        source = status(middle)["source_cluster"]
         cluster.server.stop()
         (cluster.home / "objects").rename(cluster.home / "gone")
         assert sums(there / "kept") == expected
         keelfs("mirror", "promote", last.address, "--yes")
         (there / "kept" / "after").write_bytes(b"it goes on")
-        wait_for(lambda: status(middle)["index"] == status(last)["index"] or not status(middle)["trouble"], "the middle one")
+        written = int(last.status()["index_applied"])
+        wait_for(lambda: status(middle)["source_cluster"] != source, "the middle one to follow the promoted one")
+        wait_for(lambda: int(str(status(middle)["index"])) >= written, "the middle one to catch up")
         (cluster.home / "gone").rename(cluster.home / "objects")  # what was not copied is read in the old store
         assert keelfs("fsck", "--deep", last.url).returncode == 0
         assert len(sums(there / "rest")) == 2

@@ -41,7 +41,7 @@ def of(path: Path, name: str = ACCESS) -> str:
         return errno.errorcode[error.errno or errno.EIO]
 
 
-def opened(path: Path, *modes: int) -> list[Any]:
+def opened(path: Path) -> list[Any]:
     """What ALICE, BOB and CAROL get when they open the file in each mode."""
     return [
         "".join(letter if as_user(user, lambda flags=flags: os.close(os.open(path, flags))) is None else "-"
