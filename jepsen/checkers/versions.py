@@ -36,7 +36,6 @@ def _judge(key: str, history: list[Operation], strong: Collection[int]) -> Itera
     """`history` by the time of the call. What has returned is learnt before the next call is looked at."""
     returned: list[tuple[float, int, Operation]] = []
     newest: dict[int, Operation] = {}  # by mount: what shows the newest version that it must know
-    asked = {0}
     acknowledged: Operation | None = None
     writes = {write.value: write for write in history if write.op == "write"}
     for number, operation in enumerate(history):
@@ -47,7 +46,7 @@ def _judge(key: str, history: list[Operation], strong: Collection[int]) -> Itera
             if one.op == "write" and (acknowledged is None or one.value > acknowledged.value):
                 acknowledged = one
         if operation.op == "write":
-            asked.add(operation.value)
+            pass  # only reads are judged
         elif operation.kind != OK:
             continue
         elif operation.result == TORN:

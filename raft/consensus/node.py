@@ -396,7 +396,7 @@ class RaftNode(Resignation):
         try:
             step(*arguments)
         except Refused:
-            return  # no space for a term, a vote or a truncation: the sender will ask again
+            return  # no space for a change of the log: the sender will ask again
         except ReplicationError as error:
             self._stop(error)
         except OSError as error:

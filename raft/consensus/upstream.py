@@ -96,7 +96,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         return str(self._SyncObj__votedForNodeId or "")
 
     def set_term(self, term: int, voted_for: str) -> None:
-        """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped, Refused."""
+        """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped."""
         self.raft_log.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
         self._SyncObj__setCurrentTerm(term, voted_for or None)
 

@@ -33,7 +33,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: As `Item.seen`: the commit conflicts with any contents.
 NOTHING_SEEN: Final = 1
 REWRITTEN: Final = "another mount has written the file"
-#: The pages hold four times as many files as a journal has changes. They are small, because each late write rewrites one.
+#: The pages hold twice as many files as a journal has changes. They are small, because each late write rewrites one.
 PAGES: Final = 256
 PAGE_FILES: Final = 32
 

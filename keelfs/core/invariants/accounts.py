@@ -156,7 +156,7 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
         if held.limits is not None and row != NOWHERE:
             limited.add(keys.limited(table.volume[row], ino))
         if not table.is_living_directory(row):
-            yield Violation(27, f"inode {ino} has the account of a directory, and is a file", ino=ino)
+            yield Violation(27, f"inode {ino} has the account of a directory, but is a file, removed or missing", ino=ino)
             continue
         found += 1
         counted = sums.of(row)

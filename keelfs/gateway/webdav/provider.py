@@ -219,7 +219,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
         return f"{self.path.rstrip('/')}/{name}"
 
     def get_member_list(self) -> list[_Resource]:
-        """List the directory, without names that have control characters, which XML cannot hold."""
+        """List the directory."""
         found = self.provider.run(self.provider.tree.members(self.attr, changes.MEMBERS_MAX))
         return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found.items()]
 
