@@ -46,14 +46,16 @@ class GrpcClient:
         if hasattr(request, "request_id") and not request.request_id:
             request.request_id = str(uuid.uuid4())
         deadline_s = time.monotonic() + _PATIENCE_S
-        for attempt in itertools.count():
+        failures = 0
+        while True:
             # A blocking channel handles its socket only while some call waits. If all calls failed at once, the channels would
             # never finish reconnecting. So once every node has failed, the attempts wait for a connection.
-            have_all_failed = attempt >= len(self._channels)
+            have_all_failed = failures >= len(self._channels)
             try:
                 return getattr(next(self._stubs), method)(request, timeout=_ATTEMPT_S, wait_for_ready=have_all_failed)
             except grpc.RpcError as error:
                 if error.code() not in _OUTCOME_UNKNOWN or time.monotonic() > deadline_s:
                     number = int(trailers_of(error).get("keelfs-errno", errno.EIO))
                     raise OSError(number, f"{method}: {error.code().name}: {error.details()}") from error
+            failures += 1
             time.sleep(_PAUSE_S)
