@@ -268,6 +268,7 @@ class Adapter(pyfuse3.Operations):
             try:
                 await self._truncations.check(ino, handle, caller.pid)
             except FsError as error:
+                self._truncations.forget(ino, handle)
                 raise pyfuse3.FUSEError(error.errno) from None
         try:
             new_attr = await self._invoke("setattr", ino, changes, handle, caller)

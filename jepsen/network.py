@@ -191,6 +191,12 @@ class Lab:
             self.sever(host, other)
             self.sever(other, host)
 
+    def uncut(self, host: str, others: Iterable[str]) -> None:
+        """Undo one `cut`, and leave all other faults in place."""
+        for other in others:
+            for source, target in ((host, other), (other, host)):
+                self._filter(target, "-D", "INPUT", "-s", self.address[source], "-j", "DROP")
+
     def lose(self, fraction: float) -> None:
         """Drop this fraction of all packets."""
         for host in self.address:

@@ -147,6 +147,7 @@ class Changes:
         self._before_retry = before_retry
         self._source = self._stream()
         self.position = after
+        self.has_gap = False  # with `once`: a period in which the cluster was a mirror has been skipped
 
     def __iter__(self) -> Iterator[Change]:
         return self._source
@@ -197,6 +198,7 @@ class Changes:
         return request
 
     def _new_changes(self, batch: changelog_pb2.Changes) -> Iterator[Change]:
+        self.has_gap |= batch.has_gap
         for message in batch.changes:
             change = Change.of(message)
             if self.position is None or change.position > self.position:

@@ -37,14 +37,16 @@ class Truncations:
             self._save(mark, False)
 
     async def check(self, ino: int, fh: int, pid: int) -> None:
-        """Raise FsError if a truncation through this handle seems to be the kernel's own."""
+        """Raise FsError if a truncation through this handle seems to be the kernel's own.
+
+        After sending that error, the driver must call `forget`, so that an ftruncate(2) refused by mistake succeeds on retry.
+        """
         is_from_program = await wants_truncation(pid)
         if is_from_program is None:
             is_from_program = _mark(ino, fh) not in self._marks
-        # Clear the mark in any case, so that a program whose ftruncate(2) is refused by mistake succeeds when it retries.
-        self.forget(ino, fh)
         if not is_from_program:
             raise FsError(errno.EINTR)
+        self.forget(ino, fh)
 
 
 def _mark(ino: int, fh: int) -> bytes:

@@ -93,6 +93,9 @@ class RecordingDriver(KernelDriver):
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
         if not self._resends:
+            for volume in self._tree:  # no record says which handles the refused writes have used
+                for ino, fh in volume.records.inherited_writers:
+                    self._ctx.truncations.write_failed(ino, fh)
             # The kernel will not resend the requests that were pending. Without an answer, their callers would hang forever.
             for unique, (opcode, _) in self._recorded.tries.items():
                 self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
@@ -149,10 +152,10 @@ class RecordingDriver(KernelDriver):
         if opcode in _CHANGING:
             self._recorded.begin(unique & _UNIQUE_MASK)
         if unique & p.UNIQUE_RESEND and opcode in self._routes:
-            return self._receive_again(size, opcode, unique)
+            return self._receive_again(size, opcode, unique, nodeid)
         return super()._receive(size)
 
-    def _receive_again(self, size: int, opcode: int, unique: int) -> float:
+    def _receive_again(self, size: int, opcode: int, unique: int, nodeid: int) -> float:
         """Handle a request that the kernel has resent after a takeover."""
         number = unique & _UNIQUE_MASK
         now_s = time.monotonic()
@@ -166,6 +169,8 @@ class RecordingDriver(KernelDriver):
             _log.error(
                 "a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name
             )
+            if opcode == Opcode.WRITE:
+                self._ctx.note_failure(nodeid, self._routes[opcode].decode(self._frame, size))
             self._send_error(unique, errno.EIO)
             return now_s
         # Record the blame before running the request, because a crash leaves no chance to do so afterwards.

@@ -77,6 +77,7 @@ class VolumeRecords:
         self._load(records)
         #: The locks of earlier workers, even if their session turns out to have ended.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
+        self.inherited_writers = [(handle.ino, fh) for fh, handle in self.handles.items() if flags_of(fh) & os.O_ACCMODE]
         # `end_session` drops the session's record first. If a worker died in the middle of it, finish the cleanup.
         if self.changes.session is None:
             self.end_session()

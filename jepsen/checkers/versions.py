@@ -35,7 +35,6 @@ def _check_file(key: str, history: list[Operation], strong: Collection[int]) -> 
     """Check each read against the operations that completed before its invocation. `history` is in invocation order."""
     completions: list[tuple[float, int, Operation]] = []
     newest: dict[int, Operation] = {}  # by mount: the operation with the newest version that it has read or written
-    invoked_versions = {0}
     acknowledged: Operation | None = None
     writes = {write.value: write for write in history if write.op == "write"}
     for number, operation in enumerate(history):
@@ -46,7 +45,7 @@ def _check_file(key: str, history: list[Operation], strong: Collection[int]) -> 
             if earlier.op == "write" and (acknowledged is None or earlier.value > acknowledged.value):
                 acknowledged = earlier
         if operation.op == "write":
-            invoked_versions.add(operation.value)
+            pass  # only reads are checked
         elif operation.kind != OK:
             continue
         elif operation.result == TORN:

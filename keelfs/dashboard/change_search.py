@@ -30,6 +30,7 @@ class ChangeQuery(NamedTuple):
 class FoundChanges(NamedTuple):
     changes: list[Change]  # the newest first
     older: Position | None  # where to continue; None: the search has reached the oldest record
+    has_gap: bool  # the searched part includes a period in which this cluster was a mirror
 
 
 def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
@@ -39,6 +40,7 @@ def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) 
     start = end = min(before.index if before.item else before.index - 1, retained.last)
     oldest, width, words = max(retained.first, 1), _FIRST_WIDTH, query.text.lower().split()
     matches: list[changelog_pb2.Change] = []
+    has_gap = False
     while end >= oldest and len(matches) <= SHOWN_MAX and (clock() < deadline_s or end == start):
         after = max(end - width, oldest - 1)
         request = changelog_pb2.WatchRequest(
@@ -49,6 +51,7 @@ def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) 
         next(batches)  # the first message has only the position; do not count its round trip as the window's cost
         began_s = clock()
         for batch in batches:
+            has_gap |= batch.has_gap
             window += [change for change in batch.changes if (change.index, change.item) < before and _matches(change, words)]
             if width > 1 and batch.index < end and clock() > began_s + _WINDOW_S:
                 width = max(width // _GROWTH**2, 1)
@@ -60,8 +63,8 @@ def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) 
                 width *= _GROWTH
     changes = list(map(Change.of, matches[:SHOWN_MAX]))
     if len(matches) > SHOWN_MAX:
-        return FoundChanges(changes, changes[-1].position)
-    return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None)
+        return FoundChanges(changes, changes[-1].position, has_gap)
+    return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None, has_gap)
 
 
 def _matches(change: changelog_pb2.Change, words: list[str]) -> bool:

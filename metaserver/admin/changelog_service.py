@@ -143,6 +143,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if until is not None and after >= until:
             return
         reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
+        has_gap = False
         async for piece in self._pieces(after, digest, reader):
             if call.tenant is not None and call.tenant.wider:
                 # Raises once the token's directory is out of reach. A mount's stream ends in that case too.
@@ -162,11 +163,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                         changes, size = [], 0
                     changes.append(change)
                     size += change.ByteSize()
-                if describer.has_met_mirroring and change_filter.volume and not request.once:
-                    yield self._changes(changes, after, digest)
-                    text = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
-                    advice = "compare the tree itself, and watch the site that owns the data now, without a position"
-                    raise AdminError(errno.ERANGE, "mirror", f"{text}; {advice}")
+                if describer.has_met_mirroring and change_filter.volume and not has_gap:
+                    yield self._changes(changes, after, digest, has_gap=request.once)
+                    changes, size, has_gap = [], 0, True
+                    if not request.once:
+                        text = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
+                        advice = "compare the tree itself, and watch the site that owns the data now, without a position"
+                        raise AdminError(errno.ERANGE, "mirror", f"{text}; {advice}")
                 after, digest = record.index, record.digest
                 if size >= _MESSAGE_BYTES:
                     yield self._changes(changes, after, digest)
@@ -191,8 +194,12 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             raise AdminError(errno.EOPNOTSUPP, "no-changelog", "this node keeps no changelog (--changelog-size 0)")
         return self._changelog
 
-    def _changes(self, changes: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
-        return changelog_pb2.Changes(changes=changes, index=index, digest=digest, now_ns=machine.last_time(self._txn))
+    def _changes(
+        self, changes: list[changelog_pb2.Change], index: int, digest: bytes, *, has_gap: bool = False
+    ) -> changelog_pb2.Changes:
+        return changelog_pb2.Changes(
+            changes=changes, index=index, digest=digest, now_ns=machine.last_time(self._txn), has_gap=has_gap
+        )
 
     async def _filter_for(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
         """The filter for a request. Raises AdminError, FsError, ReplicationError."""

@@ -260,7 +260,7 @@ class Elections(Upstream):
             self._advance_term(message.term, sender if granted else "")
         elif granted and not self.voted_for:
             self.set_term(self.term, sender)
-        # Within a term, only a granted vote restarts the election timer. Otherwise a candidate with a short log could keep the
+        # Only a granted vote restarts the election timer. Otherwise a candidate with a short log could keep the
         # others from ever running.
         if granted:
             self._election_at = self._clock() + self._election_timeout()
@@ -269,7 +269,10 @@ class Elections(Upstream):
     def _advance_term(self, term: int, voted_for: str) -> None:
         """Become a follower in a higher term, and save the term and the vote in a single durable write."""
         self.set_term(term, voted_for)
+        election_at, was_leader = self._election_at, self.role == LEADER
         self._follow(term, None)
+        if not was_leader:  # a leader has no running timer to keep
+            self._election_at = election_at
 
     def _on_vote_reply(self, sender: str, message: VoteReply) -> None:
         if message.term > self.term:

@@ -99,7 +99,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         return str(self._SyncObj__votedForNodeId or "")
 
     def set_term(self, term: int, voted_for: str) -> None:
-        """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped, Refused."""
+        """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped."""
         # Write to disk first. If that fails, the node must not act on a term or a vote that a restart would forget.
         self.raft_log.save_vote(term, voted_for)
         self._SyncObj__setCurrentTerm(term, voted_for or None)

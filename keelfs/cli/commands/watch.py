@@ -152,6 +152,7 @@ def watch(
             first = Position(client.changelog_stat(name).first - 1) if history else None
             with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as tree_changes:
                 yield from tree_changes
+                _report_gap(tree_changes, name)
 
         # With `cross`, threads read the sources. They must not use `changes`, which could not be closed during their read.
         sources = (
@@ -161,6 +162,12 @@ def watch(
         )
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
+        _report_gap(changes, volume)
+
+
+def _report_gap(changes: Changes, volume: str) -> None:
+    if changes.has_gap:
+        say(f"this history of {volume} omits the time when this cluster was a mirror; ask the other site for those changes")
 
 
 def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:

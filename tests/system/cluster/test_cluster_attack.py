@@ -9,15 +9,18 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shutil
 import socket
 import ssl
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from keelfs.tls.certificates import CA_NAME, make_all, make_ca, make_node
+from keelfs.raft.peer.peer_wire import FrameSplitter, Hello, PeerRefusal, decode, encode, framed
+from keelfs.tls.certificates import CA_NAME, make_all, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.waiting import wait_for
@@ -145,7 +148,9 @@ def test_every_port_rejects_foreign_expired_and_missing_certificates(cluster: Cl
     make_all(other, ["n1"], ["127.0.0.1"], ["admin"])
     cluster_ca = cluster.plan.certs / f"{CA_NAME}.crt"
     expired = tmp_path / "expired"
-    make_ca(expired, clock=lambda: 0.0)
+    expired.mkdir()
+    for file in (cluster_ca, cluster_ca.with_suffix(".key")):
+        shutil.copy(file, expired)
     make_node(expired, "n1", ("127.0.0.1",), days=1, clock=lambda: 0.0)
     strangers = {
         "another cluster's node": TlsFiles.of(other, "n1"),
@@ -156,11 +161,25 @@ def test_every_port_rejects_foreign_expired_and_missing_certificates(cluster: Cl
     with unharmed(cluster):
         for name, kind, address in addresses(cluster):
             for attacker, files in strangers.items():
-                if files is not None or kind != "listen":  # the client port accepts a token after the handshake
+                if files is not None or kind == "peer":  # elsewhere, a token may follow the handshake
                     assert refused(address, tls_context(cluster_ca, files)), (attacker, name, kind)
         env = {name: value for name, value in cluster.env.items() if not name.startswith("KEELFS_TLS")}
         process = keelfs("compact", cluster.url, "--tls-ca", cluster_ca, check=False, env=env)
         assert (process.returncode, "neither a KeelFS certificate nor a token" in process.stderr) == (12, True), process.stderr
+
+
+def refusal_of_claim(address: tuple[str, int], context: ssl.SSLContext, name: str) -> str:
+    """Claim to be the node `name` at a peer port, and return the text of the refusal."""
+    splitter = FrameSplitter()
+    with socket.create_connection(address, timeout=10) as plain, context.wrap_socket(plain) as connection:
+        while data := connection.recv(65536):
+            splitter.feed(data)
+            for frame in map(decode, iter(splitter.take, None)):
+                if isinstance(frame, PeerRefusal):
+                    return frame.detail
+                assert isinstance(frame, Hello)
+                connection.sendall(framed(encode(replace(frame, name=name))))
+    return ""
 
 
 def test_the_peer_port_drops_a_bad_handshake_despite_a_valid_certificate(cluster: Cluster) -> None:
@@ -171,8 +190,9 @@ def test_the_peer_port_drops_a_bad_handshake_despite_a_valid_certificate(cluster
     with unharmed(cluster):
         for node in cluster.plan.nodes:
             host, _, port = node.peer.rpartition(":")
-            for name in ("admin", "n3"):
+            for name, reason in (("admin", "not of a node"), ("n3", "its certificate is that of n3")):
                 context = tls_context(cluster_ca, TlsFiles.of(certs, name))
+                assert reason in refusal_of_claim((host, int(port)), context, "n2" if node.name == "n1" else "n1")
                 with (
                     contextlib.suppress(ssl.SSLError, ConnectionError),
                     socket.create_connection((host, int(port)), timeout=10) as plain,

@@ -56,12 +56,15 @@ def test_a_chained_mirror_keeps_its_copied_directory_when_the_source_is_lost(hom
         assert status(last)["only"] == [f"{VOLUME}/kept"]
         assert "missing" not in keelfs("fsck", last.url).stdout
 
+        source = status(middle)["source_cluster"]
         cluster.server.stop()
         (cluster.home / "objects").rename(cluster.home / "gone")
         assert sums(far_mount / "kept") == expected
         keelfs("mirror", "promote", last.address, "--yes")
         (far_mount / "kept" / "after").write_bytes(b"it goes on")
-        wait_for(lambda: status(middle)["index"] == status(last)["index"] or not status(middle)["trouble"], "the middle one")
+        written = int(last.status()["index_applied"])
+        wait_for(lambda: status(middle)["source_cluster"] != source, "the middle one to follow the promoted one")
+        wait_for(lambda: int(str(status(middle)["index"])) >= written, "the middle one to catch up")
         (cluster.home / "gone").rename(cluster.home / "objects")  # uncopied data is read from the old store
         assert keelfs("fsck", "--deep", last.url).returncode == 0
         assert len(sums(far_mount / "rest")) == 2

@@ -42,7 +42,7 @@ def acl_of(path: Path, name: str = ACCESS) -> str:
         return errno.errorcode[error.errno or errno.EIO]
 
 
-def rights_of(path: Path, *modes: int) -> list[Any]:
+def rights_of(path: Path) -> list[Any]:
     """Return whether ALICE, BOB and CAROL can open the file for reading and for writing, each as a string like "r-"."""
     return [
         "".join(letter if as_user(user, lambda flags=flags: os.close(os.open(path, flags))) is None else "-"
