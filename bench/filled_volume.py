@@ -15,7 +15,7 @@ from typing import Final
 
 from bench.programs import BenchError
 from keelfs.core import codec, keys, reads
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.data import extents
 from keelfs.core.inode.usage import charged
 from keelfs.core.model import DIRECTORY_TYPE, FIRST_COOKIE, Extent, Usage
@@ -138,7 +138,7 @@ class _Tree:
         root, files_each, total = self._root, len(self._names), len(self._directories)
         yield keys.inode(root.ino), codec.encode_inode(root._replace(nlink=2 + total, next_cookie=FIRST_COOKIE + total))
         inode = codec.encode_inode(root._replace(parent=root.ino, next_cookie=FIRST_COOKIE + files_each))
-        account = codec.encode_account(KeptAccount(root.ino, self._charged(files_each), files_each, 0, None, 0, False))
+        account = codec.encode_account(AccountRecord(root.ino, self._charged(files_each), files_each, 0, None, 0, False))
         for index, ino in enumerate(self._directories):
             name, cookie = b"d%07d" % index, FIRST_COOKIE + index
             yield keys.inode(ino), inode
@@ -157,7 +157,7 @@ class _Tree:
         )
         yield keys.tree(root.ino), codec.encode_account(root_account)
         for kind, owner in ((keys.USER, root.uid), (keys.GROUP, root.gid)):
-            owner_account = KeptAccount(0, self._charged(files), files, directories + 1, None, 0, False)
+            owner_account = AccountRecord(0, self._charged(files), files, directories + 1, None, 0, False)
             yield keys.owner(root.volume, kind, owner), codec.encode_account(owner_account)
 
     def _charged(self, files: int) -> int:

@@ -218,7 +218,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             stack.callback(shutil.rmtree, home / name, ignore_errors=True)
         (home / first.name).mkdir(parents=True)
         uvloop.run(write_state(home / first.name, options.files, f"file://{home}/objects"))
-        node_directory.found(home / first.name, first)
+        node_directory.found_new_cluster(home / first.name, first)
         return uvloop.run(_under_load(stack, home, first, options))
 
 

@@ -55,7 +55,7 @@ class Site:
         self._address = f"127.0.0.1:{self._port}"
         self.url = f"keel://{self._address}/{_VOLUME}"
         (self.home / "meta").mkdir()
-        node_directory.found(
+        node_directory.found_new_cluster(
             self.home / "meta", replace(join.new_node("n1"), listen=self._address, admin=f"127.0.0.1:{self._port + 1}")
         )
         self.start()

@@ -95,7 +95,7 @@ class _Backups:
 
     def sizes(self) -> tuple[int, list[int]]:
         """Return the stored size of the newest base, and of each later segment, in bytes."""
-        with source.in_store(self.url, "", self.key_file) as backup:
+        with source.open_store_archive(self.url, "", self.key_file) as backup:
             base = backup.archive.bases(1)[-1]
             return backup.archive.describe_base(base).stored_bytes, [
                 segment.stored.size for segment in backup.archive.segments(1, base)
@@ -163,7 +163,7 @@ def measure_restore(home: Path, files: int, log_share: float) -> str:
         server.kill()
         shutil.rmtree(data)
 
-        with watch.step("command"), source.in_store(backups.url, "", backups.key_file) as backup:
+        with watch.step("command"), source.open_store_archive(backups.url, "", backups.key_file) as backup:
             cluster_restore.restore(backup, cluster_restore.ClusterRestoreOptions(data), watch.step)
         (home / "mnt").mkdir()
         with watch.step("start"):

@@ -117,7 +117,7 @@ class Node:
         self.log, self.address, data = home / "log", node.listen, home / node.name
         data.mkdir()
         uvloop.run(join.write_state(data, files, f"file://{home}/objects"))
-        node_directory.found(data, node)
+        node_directory.found_new_cluster(data, node)
         keelfs = ["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "-m", "keelfs"]
         server = spawn([*keelfs, "server", f"--data={data}", "--session-ttl=1h"], self.log)
         stack.callback(stop, [server])

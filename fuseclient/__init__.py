@@ -4,7 +4,7 @@ Each row imports only from the rows below it:
 
     mount.py                               assembles a mount, and serves it
     passthrough/                           local copies of whole files, which the kernel reads by itself
-    takeover/, pyfuse3_driver.py           another process continues a live mount; the second driver
+    takeover/, pyfuse3_driver.py           takeover of a live mount; the alternative libfuse driver
     kernel/, storing_status.py             the default driver, on /dev/fuse; progress for `keelfs umount`
     signals.py                             a mount's signal handling
     job.py                                 the processes of the batch job that has started a mount

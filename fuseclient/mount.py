@@ -44,7 +44,7 @@ from keelfs.client.assembly import (
     start_data_path,
 )
 from keelfs.client.blocks.block_cache import unless_it_hangs
-from keelfs.client.commands.caller_mounts import descriptor_facts
+from keelfs.client.commands.caller_mounts import read_fdinfo
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
@@ -63,7 +63,7 @@ from keelfs.client.squash import Squash
 from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
-from keelfs.client.volume_url import following
+from keelfs.client.volume_url import follow_junctions
 from keelfs.fuseclient import signals
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
@@ -144,7 +144,7 @@ class MountConfig(ClientConfig):
     def cache_owner(self) -> str:
         return str(self.mountpoint)
 
-    def under(self, terms: Terms) -> MountConfig:
+    def with_terms(self, terms: Terms) -> MountConfig:
         """Return this configuration, adjusted to the terms of the grant and to the process's user namespace."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
         if (user := outer_user()) is not None:
@@ -213,7 +213,7 @@ async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> M
         return await config.worker.connect(
             config.url, name, access=config.access, options=attach, router=router, node=config.node
         )
-    return await following(
+    return await follow_junctions(
         config.url,
         partial(MetaClient.connect, name=name, access=config.access, options=attach, router=router, node=config.node),
     )
@@ -231,7 +231,7 @@ async def _serve_parts(
     is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
     _check_idmap(config, options, meta.terms)
     _check_direct_reads(config, meta.attachment)
-    config = config.under(meta.terms)
+    config = config.with_terms(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()
     if config.mounts:
@@ -293,7 +293,7 @@ def _device_of(driver: Driver, mountpoint: str | None) -> str | None:
     if not isinstance(driver, KernelDriver):
         return None
     with contextlib.suppress(OSError, KeyError):
-        return driver.device or "0:" + descriptor_facts("self", driver.fd)["fuse_connection"]
+        return driver.device or "0:" + read_fdinfo("self", driver.fd)["fuse_connection"]
     return None
 
 
@@ -313,7 +313,7 @@ def _with_attached(
             raise ClientError(message, exit_code=ExitCode.USAGE)
         _check_idmap(config, options, meta.terms)
         await _require_outside(config, meta.settings)
-        return config.under(meta.terms).squash.wrap
+        return config.with_terms(meta.terms).squash.wrap
 
     log = None if config.worker is None else config.worker.tree
     return cross_junctions(

@@ -174,7 +174,7 @@ class Adapter(pyfuse3.Operations):
             await asyncio.wait([dropped])
 
     def _attributes(self, attr: Attr) -> Any:
-        self.notifications.overtake(attr.ino)
+        self.notifications.void_if_dropping(attr.ino)
         f = attr.fields
         entry = pyfuse3.EntryAttributes()
         entry.st_ino = self.nodes.nodeid(f.ino)
@@ -353,7 +353,7 @@ class Adapter(pyfuse3.Operations):
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
         self._totals.written_bytes += size
-        self.notifications.changed_here(handle.ino)
+        self.notifications.note_local_change(handle.ino)
         return size
 
     async def flush(self, fh: int) -> None:

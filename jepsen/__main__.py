@@ -23,7 +23,7 @@ from jepsen.defects import DEFECTS
 from jepsen.errors import HarnessError
 from jepsen.judge import PASS, UNDECIDED, VIOLATION, judge
 from jepsen.nemeses import NEMESES
-from jepsen.run import ALL_NODES, CROWD, HISTORY, LEADER, Plan, run, why_not
+from jepsen.run import ALL_NODES, CROWD, HISTORY, LEADER, Plan, run, why_unrunnable
 from jepsen.summary import summarize
 from jepsen.workloads import WORKLOADS
 from keelfs.base.errors import ClientError
@@ -35,7 +35,7 @@ FAILED: Final = 4
 _VIOLATIONS_SHOWN: Final = 3
 
 
-def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m jepsen", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -102,7 +102,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command, and return its exit code."""
-    options = options_from(argv)
+    options = parse_options(argv)
     if options.command == "list":
         show_list()
         return 0
@@ -118,7 +118,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.command == "matrix":
         return matrix.run_all(options.which, options.seed, options.results, options.jobs, options.seconds, options.minutes)
     plan = Plan(**{field.name: getattr(options, field.name) for field in fields(Plan)})
-    if reason := why_not(plan):
+    if reason := why_unrunnable(plan):
         print(f"jepsen: {reason}", file=sys.stderr)
         return MISSING
     return run_one(plan, options.results)
@@ -143,7 +143,7 @@ def check_health(faults: Sequence[str], results: Path) -> int:
     signal.signal(signal.SIGTERM, _interrupt)
     plans = health.plans(faults)
     unknown = [f"there is no fault {name}; see --help" for name in faults if name not in health.EXPECTED]
-    if reason := next(filter(None, [*unknown, *map(why_not, plans)]), ""):
+    if reason := next(filter(None, [*unknown, *map(why_unrunnable, plans)]), ""):
         print(f"jepsen: {reason}", file=sys.stderr)
         return MISSING
     print(health.HEADER)

@@ -26,7 +26,7 @@ _SIZE: Final = _SETTING.size + _LAST_OFFSET.size
 _NS: Final = 1_000_000_000
 
 
-def off_s(setting: Sequence[float], now: float) -> float:
+def drift_s(setting: Sequence[float], now: float) -> float:
     """Return the drift in seconds that the clock's rate has caused up to `now`. This excludes its jump."""
     _, rate, since, earlier_drift_s = setting
     return earlier_drift_s + (now - since) * (rate - 1.0)
@@ -48,7 +48,7 @@ class Clock:
         between Raft groups.
         """
         now = time.monotonic()
-        self._memory[: _SETTING.size] = _SETTING.pack(jump_s, rate, now, off_s(_SETTING.unpack_from(self._memory), now))
+        self._memory[: _SETTING.size] = _SETTING.pack(jump_s, rate, now, drift_s(_SETTING.unpack_from(self._memory), now))
 
     @property
     def off_s(self) -> float:
@@ -72,13 +72,13 @@ def install(path: str) -> None:
 
     def wall_offset_s() -> float:
         setting = _SETTING.unpack_from(memory)
-        offset_s: float = setting[0] + off_s(setting, true_monotonic()) - setting[3]
+        offset_s: float = setting[0] + drift_s(setting, true_monotonic()) - setting[3]
         _LAST_OFFSET.pack_into(memory, _SETTING.size, offset_s)
         return offset_s
 
     def fake_monotonic() -> float:
         now = true_monotonic()
-        return now + off_s(_SETTING.unpack_from(memory), now)
+        return now + drift_s(_SETTING.unpack_from(memory), now)
 
     time.time = lambda: true_time() + wall_offset_s()
     time.time_ns = lambda: true_time_ns() + int(wall_offset_s() * _NS)

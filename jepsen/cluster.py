@@ -263,7 +263,7 @@ class Cluster:
 
     def view(self, group: int = FIRST) -> ClusterView:
         """Return every node's view of a Raft group. Raises ClientError if no node answers."""
-        return cluster_view.look([self._admin_address(name, group) for name in self.nodes], self.connect)
+        return cluster_view.query_group([self._admin_address(name, group) for name in self.nodes], self.connect)
 
     def leader(self, group: int = FIRST) -> str:
         """Return the leader's name, or "" if there is no leader or no node answers."""
@@ -276,7 +276,7 @@ class Cluster:
         """Wait until the Raft group has a leader, and return its name. Raises ClusterError."""
         return wait_for(lambda: self.leader(group), f"a leader of Raft group {group}")
 
-    def some_raft_group(self, rng: random.Random) -> int:
+    def random_raft_group(self, rng: random.Random) -> int:
         """Choose a random Raft group, preferring those that have a volume."""
         if len(self.raft_groups) == 1:
             return FIRST
@@ -295,7 +295,7 @@ class Cluster:
             return 0 if at_rest and status.phase != AT_REST else status.group
         return 0
 
-    def await_rest(self, volume: str) -> int:
+    def await_move_end(self, volume: str) -> int:
         """Wait until the volume is not moving, and return its Raft group. Raises ClusterError."""
         return wait_for(lambda: self._group_of(volume, at_rest=True), f"the end of the move of {volume}")
 
@@ -349,17 +349,18 @@ class Cluster:
         """Compare the states of all nodes of a Raft group. Raises ClientError."""
         return state_comparison.compare(self.admin.of_group(group), TIMEOUT_S, self.connect)
 
-    def different(self) -> set[str]:
+    def diverged_nodes(self) -> set[str]:
         """Return the nodes whose state differs from the majority's, or that report none."""
         return {node.name for node in self.compare().nodes if node.differs or not node.state}
 
     def require_same_state(self) -> None:
-        """Wait until all nodes are healthy and no volume is moving, and check that the states are equal. Raises
-        ClusterError.
+        """Wait until all nodes are healthy and no volume is moving, and check that the nodes' states are equal.
+
+        Raises ClusterError.
         """
         self.await_health()
         for volume in self.volumes:
-            self.await_rest(volume)
+            self.await_move_end(volume)
         for group in self.raft_groups:
             comparison = self.compare(group)
             if not (comparison.complete and comparison.equal):

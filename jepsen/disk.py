@@ -40,7 +40,7 @@ class DiskError(HarnessError):
     """A command that manages a disk failed. The message includes its error output."""
 
 
-def why_not() -> str:
+def why_unavailable() -> str:
     """Return the reason why this machine cannot create disks, or "" if it can."""
     if shutil.which("mkfs.ext4") is None:
         return "needs mkfs.ext4 (e2fsprogs)"

@@ -38,8 +38,8 @@ class Equipment:
     expiry: bool = False
     restores: bool = False
 
-    def why_not(self) -> str:
+    def why_unavailable(self) -> str:
         """Return the reason why this machine cannot provide the equipment, or "" if it can."""
         if self.store and find_spec("moto") is None:
             return "needs moto (make setup-dev installs it)"
-        return disk.why_not() if self.disks else ""
+        return disk.why_unavailable() if self.disks else ""

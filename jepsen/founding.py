@@ -11,7 +11,7 @@ from typing import Final
 from jepsen.programs import Program, ProgramError, start_all
 from keelfs.admin.node import groups, joining
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
-from keelfs.admin.node.node_directory import found
+from keelfs.admin.node.node_directory import found_new_cluster
 from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
 from keelfs.tls.certificates import make_ca, make_client, make_node
@@ -38,7 +38,7 @@ def found_cluster(
 
     On return, all nodes are running, and all but the last `learners` are voters. Raises ProgramError, ClientError.
     """
-    found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
+    found_new_cluster(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
     start_and_join(plan, programs, connect, learners)
 
 

@@ -95,7 +95,11 @@ EXPECTED: Final = {
 
 
 class Outcome(NamedTuple):
-    """The result for one fault. A time is None if LIMIT_S was exceeded, and `verdict` is then the last verdict seen."""
+    """The result for one fault.
+
+    `named_s` is the time until the verdict identified the faulty part, and `recovered_s` the time until it was ok again. Each
+    is None if LIMIT_S was exceeded, and `verdict` is then the last verdict seen.
+    """
 
     fault: str
     what: str
@@ -157,9 +161,9 @@ def _verdict(cluster: Cluster) -> HealthVerdict:
 
     addresses = [node.admin for node in cluster.plan.nodes]
     try:
-        return judge(cluster_view.look_at_groups(addresses, connect))
+        return judge(cluster_view.query_all_groups(addresses, connect))
     except ClientError:
-        return judge(cluster_view.silence(addresses))
+        return judge(cluster_view.unreachable_view(addresses))
 
 
 @contextlib.contextmanager

@@ -72,11 +72,11 @@ class Operation:
     returned: float
 
     @property
-    def known(self) -> bool:
+    def is_determinate(self) -> bool:
         return self.returned != inf
 
     def __str__(self) -> str:
-        until = f"{self.returned:.6f}" if self.known else "?"
+        until = f"{self.returned:.6f}" if self.is_determinate else "?"
         answer = json.dumps(self.result) if self.kind == OK else self.kind
         return (
             f"{self.called:.6f} .. {until}  client {self.client} process {self.process}: "

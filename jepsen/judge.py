@@ -62,7 +62,10 @@ def judge(history: History) -> Judgement:
 
 
 def through_proxies(history: History) -> dict[str, int]:
-    """Count the successful operations per proxy. One counts if the samples before and after it show its mount at that proxy."""
+    """Count the successful operations per proxy.
+
+    An operation counts if its mount was at that proxy in both the preceding and the following sample.
+    """
     proxy_at = {(at_s, client): node for at_s, client, node in history.about.get("proxied", ())}
     sample_times = sorted({at_s for at_s, _ in proxy_at})
     counts = Counter[str]()
@@ -118,7 +121,9 @@ def _stalls(history: History) -> list[Violation]:
 def _delays(history: History) -> list[Violation]:
     limit_s = NEMESES[history.about["nemesis"]].delay_max_s
     late = [
-        operation for operation in history.operations if operation.known and operation.returned - operation.called > limit_s
+        operation
+        for operation in history.operations
+        if operation.is_determinate and operation.returned - operation.called > limit_s
     ]
     if not late:
         return []

@@ -119,7 +119,7 @@ class Runs:
         return "" if is_detected else f"{name} was not found in {ATTEMPTS} runs"
 
 
-def in_lanes(tasks: Sequence[Callable[[], str]], jobs: int, minutes: float) -> list[str]:
+def run_in_parallel(tasks: Sequence[Callable[[], str]], jobs: int, minutes: float) -> list[str]:
     """Run tasks on `jobs` threads, and return their results.
 
     If `minutes` is infinite, each task runs once. Otherwise the tasks repeat, and none starts after that time.
@@ -141,7 +141,7 @@ def run_all(matrix_name: str, seed: int | None, results: Path, jobs: int, second
     pairs = least_run(matrix.pairs, seed) if matrix_name == "long" else matrix.pairs
     runs = Runs(seconds or matrix.seconds, seed, results)
     tasks = [*(partial(runs.pair, *pair) for pair in pairs), *(partial(runs.defect, name) for name in matrix.defects)]
-    outcomes = in_lanes(tasks, jobs, minutes)
+    outcomes = run_in_parallel(tasks, jobs, minutes)
     failures = [outcome for outcome in outcomes if outcome]
     print(f"{len(outcomes) - len(failures)} of {len(outcomes)} runs had the expected result", *failures, sep="\n  ")
     return 1 if failures else 0

@@ -38,7 +38,7 @@ def add(cluster: Cluster, name: str) -> None:
 
 def remove(cluster: Cluster, name: str) -> None:
     """Remove a node from the cluster, kill it, and wipe its disk. Raises ClientError, ProgramError."""
-    other_groups = groups.with_member(cluster.admin, name)
+    other_groups = groups.groups_with_member(cluster.admin, name)
     try:
         cluster.admin.remove_member(name)
     except ClientError as error:

@@ -7,7 +7,7 @@ import signal
 
 from jepsen import membership
 from jepsen.cluster import Cluster, wait_for
-from jepsen.node import held_down
+from jepsen.node import down_marker
 from keelfs.base.errors import ClientError
 
 
@@ -20,7 +20,7 @@ def heal(cluster: Cluster) -> None:
         cluster.store.set_fault("")
     had_full_disk = _heal_disks(cluster)
     for group in cluster.raft_groups:
-        held_down(cluster.home, group).unlink(missing_ok=True)
+        down_marker(cluster.home, group).unlink(missing_ok=True)
     for program in (*cluster.nodes.values(), *cluster.mounts.values()):
         program.send_signal(signal.SIGCONT)
     if membership.is_lost(cluster):

@@ -56,7 +56,7 @@ def _random_match(probability: float) -> list[str]:
     return ["-m", "statistic", "--mode", "random", "--probability", str(probability)]
 
 
-def caught(saved: str) -> int:
+def count_matched_packets(saved: str) -> int:
     """Count the packets that matched a rule other than ACCEPT, given the output of `iptables-save -c`."""
     return sum(int(count) for count, target in re.findall(r"^\[(\d+):.* -j (\w+)", saved, re.MULTILINE) if target != "ACCEPT")
 
@@ -68,7 +68,7 @@ def enter(namespace: int) -> None:
         raise OSError(ctypes.get_errno(), "setns")
 
 
-def why_not() -> str:
+def why_unavailable() -> str:
     """Return the reason why this machine cannot run a lab, or "" if it can."""
     missing = [command for command in ("ip", "iptables", "nsenter") if shutil.which(command) is None]
     if missing:
@@ -231,7 +231,7 @@ class Lab:
 
     def caught(self) -> int:
         """Count the packets that were dropped, rejected, delayed or duplicated since the last `heal`."""
-        return sum(caught(run(*self.prefix(host), "iptables-save", "-c")) for host in self.address)
+        return sum(count_matched_packets(run(*self.prefix(host), "iptables-save", "-c")) for host in self.address)
 
     def reset(self, host: str) -> None:
         """Reset each of the host's connections at its next packet, and reject new connections."""

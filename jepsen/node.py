@@ -2,7 +2,7 @@
 
 The first group's server starts the others. The harness runs it as `python -m jepsen.node FOLDER MODULE ... server ...`, so that
 the others get the same fake clock and the same defect. A marker file in FOLDER keeps a group's server from starting
-(`held_down`).
+(`down_marker`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SERVER: Final = "server"
 _POLL_S: Final = 0.05
 
 
-def held_down(folder: Path, group: int) -> Path:
+def down_marker(folder: Path, group: int) -> Path:
     """Return the path of the marker file that keeps all nodes from starting this additional group's server."""
     return folder / f"group{group}.down"
 
@@ -108,7 +108,7 @@ def main() -> None:
     wrappers = sys.orig_argv[: sys.orig_argv.index(SERVER)]
 
     def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
-        while held_down(Path(folder), _group_in(command)).exists():
+        while down_marker(Path(folder), _group_in(command)).exists():
             time.sleep(_POLL_S)
         return subprocess.Popen([*wrappers, *command[command.index(SERVER) :]], **options)
 

@@ -46,7 +46,9 @@ class _Scale:
 def render(history: History, judgement: Judgement, summary: dict[str, Any]) -> str:
     """Return the HTML page of a run."""
     about, operations = history.about, history.operations
-    ends = [operation.returned if operation.known else operation.called for operation in (*operations, *history.faults)]
+    ends = [
+        operation.returned if operation.is_determinate else operation.called for operation in (*operations, *history.faults)
+    ]
     scale = _Scale(0.0, max(ends, default=1.0))
     counts = ", ".join(f"{count} {kind}" for kind, count in summary["operations"].items())
     parts = [
@@ -122,7 +124,8 @@ def _latencies(operations: Sequence[Operation], scale: _Scale) -> list[str]:
         marks.append(f'<line class="line" x1="{_LEFT}" x2="{_WIDTH}" y1="{y(10**decade)}" y2="{y(10**decade)}"/>')
         marks.append(f'<text x="0" y="{y(10**decade) + 4}">{10**decade:g} ms</text>')
     slowest_first = sorted(
-        (operation for operation in operations if operation.known), key=lambda operation: operation.called - operation.returned
+        (operation for operation in operations if operation.is_determinate),
+        key=lambda operation: operation.called - operation.returned,
     )
     shown = slowest_first[: _DOTS_MAX // 5]
     rest = slowest_first[_DOTS_MAX // 5 :]
@@ -145,7 +148,9 @@ def _violation(violation: Violation) -> str:
 
 def _bars(evidence: Sequence[Operation]) -> str:
     """Render a timeline with a row per process, and a labeled bar from each invocation to its completion."""
-    moments = [operation.called for operation in evidence] + [operation.returned for operation in evidence if operation.known]
+    moments = [operation.called for operation in evidence] + [
+        operation.returned for operation in evidence if operation.is_determinate
+    ]
     margin = (max(moments) - min(moments)) * 0.05 or 0.001
     scale = _Scale(min(moments) - margin, max(moments) + margin)
     processes = sorted({(operation.client, operation.process) for operation in evidence})
@@ -157,7 +162,7 @@ def _bars(evidence: Sequence[Operation]) -> str:
             if (operation.client, operation.process) != (client, process):
                 continue
             left, right = scale.x(operation.called), scale.x(operation.returned)
-            kind = "ok" if operation.known else "bad"
+            kind = "ok" if operation.is_determinate else "bad"
             marks.append(f'<rect class="{kind}" x="{left}" y="{top + 15}" width="{max(right - left, 2):.1f}" height="12">')
             marks.append(f"<title>{escape(str(operation))}</title></rect>")
             side = "start" if left < _WIDTH * 0.7 else "end"

@@ -96,7 +96,7 @@ class Plan:
         return " ".join(words)
 
 
-def why_not(plan: Plan) -> str:
+def why_unrunnable(plan: Plan) -> str:
     """Return the reason why the plan is invalid or cannot run on this machine, or "" if it can run."""
     needs = NEMESES[plan.nemesis].needs
     if os.geteuid() != 0:
@@ -116,7 +116,9 @@ def why_not(plan: Plan) -> str:
         return f"--attached does not work with {'--subdir' if plan.subdir else plan.workload}"
     if needs.raft_groups and plan.groups == 1:
         return f"{plan.nemesis} needs several Raft groups"
-    return network.why_not() or needs.why_not() or (disk.why_not() if plan.workload in WITH_GROUP else "")
+    return (
+        network.why_unavailable() or needs.why_unavailable() or (disk.why_unavailable() if plan.workload in WITH_GROUP else "")
+    )
 
 
 def _is_promised(workload: str, nemesis: str) -> bool:
@@ -278,7 +280,7 @@ def _moving(
 
     if not NEMESES[plan.nemesis].keeps_moving:
         return contextlib.nullcontext()
-    return raft_groups.moving(cluster, random.Random(f"{plan.seed}/moves"), note)
+    return raft_groups.moving_volumes(cluster, random.Random(f"{plan.seed}/moves"), note)
 
 
 def _run_nemesis(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable[[str], None]) -> None:
@@ -292,7 +294,7 @@ def _run_nemesis(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
         names = " + ".join(fault.__name__.replace("_", " ") for fault in chosen)
         duration_s = min(rng.uniform(*nemesis.lasts_s), deadline_s - _AFTER_S - time.monotonic())
-        leader = cluster.await_leader(cluster.some_raft_group(rng))
+        leader = cluster.await_leader(cluster.random_raft_group(rng))
         invocation = run_log.note(INVOKE, names, None)
         kind: Kind = OK
         try:
@@ -339,7 +341,7 @@ class Stages:
         )
         with open(cluster.home / f"worker{client}.log", "ab") as log:
             return subprocess.Popen(
-                [*cluster.lab.prefix(f"client{client}"), sys.executable, *task.words()],
+                [*cluster.lab.prefix(f"client{client}"), sys.executable, *task.python_arguments()],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,

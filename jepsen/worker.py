@@ -43,7 +43,7 @@ class Task:
     began: float
     pause_s: float
 
-    def words(self) -> list[str]:
+    def python_arguments(self) -> list[str]:
         """Return the Python arguments that start a worker with this task."""
         names = self.__dataclass_fields__
         return ["-m", "jepsen.worker", *(f"--{name.replace('_', '-')}={getattr(self, name)}" for name in names)]

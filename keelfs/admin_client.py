@@ -228,7 +228,8 @@ class AdminClient(FileCalls, AccessCalls):
                     until_s = time.monotonic() + self.election_s
                 elif time.monotonic() > until_s:
                     raise
-                if hops > _HOPS_MAX:  # try another node, because a partitioned one may refer by a stale catalog
+                # Try another node, because a partitioned node may send referrals from a stale catalog.
+                if hops > _HOPS_MAX:
                     client.addresses = (*client.addresses[1:], client.addresses[0])
                     client._leader = ""
                     time.sleep(_RETRY_DELAY_S)
@@ -273,7 +274,10 @@ class AdminClient(FileCalls, AccessCalls):
     def destroy_volume(
         self, name: str, *, force: bool, check_only: bool = False, begin_only: bool = False
     ) -> admin_pb2.DestroyVolumeReply:
-        """Destroy a volume. With `begin_only`, stop when its objects are unneeded but its record still names their store."""
+        """Destroy a volume.
+
+        With `begin_only`, stop halfway: the volume's objects are no longer needed, but its record still names their store.
+        """
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only, begin_only=begin_only)
         return self._call("DestroyVolume", request, timeout_s=_TREE_TIMEOUT_S)  # type: ignore[no-any-return]
 
@@ -300,7 +304,7 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
 
     def run_backup(self, volume: str) -> admin_pb2.Backup:
-        """Make an earlier backup of a volume."""
+        """Save the current state of a volume as an *earlier backup* (see the glossary)."""
         return self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def flush_backups(self, *, whole_log: bool = False) -> None:
@@ -530,7 +534,7 @@ class AdminClient(FileCalls, AccessCalls):
     def hand_over(self, request: changelog_pb2.HandOverRequest) -> None:
         self._call("Mirror.HandOver", request)
 
-    def turn_mirror(self, source: str) -> int:
+    def repoint_mirror(self, source: str) -> int:
         """Make a mirror follow its source at new addresses, or its successor; returns the index from which it follows."""
         return int(
             self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_TIMEOUT_S).index
@@ -602,7 +606,7 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("TransferLeadership", admin_pb2.TransferLeadershipRequest(name=name))  # type: ignore[no-any-return]
 
     def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
-        """Transfer a Raft group's leadership. The new leader does not hand back at once (admin/node/group_rules.py)."""
+        """Transfer a Raft group's leadership, and keep it from being rebalanced right away (admin/node/group_rules.py)."""
         client = self.of_group(group)  # this one, if the cluster has one group
         reply = client.transfer(name)
         return reply if client is self else AdminClient._call(client, "KeepLeadership", admin_pb2.KeepLeadershipRequest())
@@ -837,7 +841,7 @@ class AdminClient(FileCalls, AccessCalls):
 
 def _resolve_wildcards(addresses: Iterable[str], node: Address) -> tuple[str, ...]:
     """Replace wildcard hosts, such as 0.0.0.0, with the host of the `node` that reported the addresses."""
-    return tuple([str(parse_address(address).told_by(node)) for address in addresses])
+    return tuple([str(parse_address(address).as_reported_by(node)) for address in addresses])
 
 
 def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> AdminClient:

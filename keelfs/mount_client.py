@@ -69,7 +69,7 @@ def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> 
     mount = targets.mount_of(path := targets.located(target))
     if mount is None or targets.has_credentials(mount, takes_token=takes_token):
         return None
-    return targets.entered(mount, path).narrowed(path)
+    return targets.cross_junctions(mount, path).narrowed(path)
 
 
 def calls_for(target: str, admin_at: str = "") -> FileCalls:
@@ -197,7 +197,7 @@ class MountCalls(FileCalls):
 
     def path_of(self, path: Path) -> bytes:
         """Convert a resolved local path to a path from its volume's root, and remember how to reach that volume."""
-        mount = targets.entered(targets.require_mount(path, "name one"), path).narrowed(path)
+        mount = targets.cross_junctions(targets.require_mount(path, "name one"), path).narrowed(path)
         self._volumes[VolumeUrl.parse(mount.source).volume] = mount
         return mount.in_volume(path)
 

@@ -30,7 +30,7 @@ class ChildProcess:
         await _readable(self._process.stdout.fileno())  # waiting in threads would use up the pool
         return self._process.stdout.read(bytes_max)
 
-    async def complaint(self) -> str:
+    async def last_error_line(self) -> str:
         """Return the last line that the child wrote to stderr. Requires `piped`, and that the child has exited."""
         assert self._process.stderr is not None
         stderr = (await asyncio.to_thread(self._process.stderr.read, 4096)).decode("utf-8", "replace").strip()

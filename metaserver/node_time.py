@@ -45,7 +45,7 @@ class NodeTime:
         self._jump_ns = self._doubt_ends_ns = 0
 
     def steady_ns(self) -> int:
-        """Return the steady time. It never runs ahead of the log's, because an entry is stamped before it is applied."""
+        """Return the steady time. It never runs ahead of the leader's, because an entry is stamped before it is applied."""
         logged_ns, now_ns = self._logged_ns(), self._monotonic_ns()
         if not logged_ns and self._steady_ahead_ns is None:
             return max(self.clock_ns(), 1)  # not remembered, because another node may write the first entry

@@ -135,7 +135,7 @@ class Server:
         make_replication: Callable[[ServerConfig, StateMachine], NodeReplicator] = replication_for,
     ) -> None:
         config.validate()
-        sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raised(config.sessions_max))
+        sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raise_limit(config.sessions_max))
         self.config = config = replace(config, sessions_max=sessions_max)
         self._end: asyncio.Future[ServerError | None] = asyncio.get_running_loop().create_future()
         self._tasks = BackgroundTasks()
@@ -256,7 +256,7 @@ class Server:
 
     async def start(self) -> ServedAddresses:
         """Bind the ports, recover, serve. Raises exceptions that `_explain` understands."""
-        await self._health.tell(clients=False, admin=False)
+        await self._health.set_status(clients=False, admin=False)
         self._ready = ready = await self.ports.start()
         self._start_task(self._watch_certificates, "certificates")
         self._checkpointer.start()
@@ -271,7 +271,7 @@ class Server:
         self._check_membership()
         self._check_group()
         if self._replicator.status().index_last > 1:  # a new lone voter has just logged its first entry
-            self.resources.restart.found_state(next_slice(self.store))
+            self.resources.restart.choose_distance(next_slice(self.store))
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")
@@ -366,7 +366,9 @@ class Server:
                 name = await self._replicator.transfer("")
             _log.info("leadership was transferred", to=name)
         except (ReplicationError, TimeoutError) as error:
-            _log.warning("leadership could not be transferred; the others elect", reason=str(error) or "no answer in time")
+            _log.warning(
+                "leadership could not be transferred; the others will elect a leader", reason=str(error) or "no answer in time"
+            )
 
     async def _drain_writes(self) -> None:
         leader_state = self.leader_state
@@ -395,7 +397,7 @@ class Server:
             return names
         from keelfs.tls.contexts import contexts_of
 
-        return names + [principal.name for principal in contexts_of(self.config.tls).speaks_for]
+        return names + [principal.name for principal in contexts_of(self.config.tls).identities]
 
     def _members(self) -> Sequence[Member]:
         """The nodes of the cluster. The log does not record a single server's addresses, so they are filled in here."""
@@ -437,7 +439,9 @@ class Server:
             await self._report_health()
 
     async def _report_health(self) -> None:
-        await self._health.tell(clients=self.leader_state is not None, admin=health.is_close(self._replicator.status()))
+        await self._health.set_status(
+            clients=self.leader_state is not None, admin=health.is_caught_up(self._replicator.status())
+        )
 
     def _on_marked(self, index: int, payload: bytes) -> None:
         self._verification.marked(index, payload)

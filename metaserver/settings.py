@@ -244,8 +244,9 @@ def without_keys(settings_json: str) -> str:
 
 
 def with_encoding_of(other_json: str, settings_json: str) -> str:
-    """Return `settings_json` with the `compression` and `encryption` of `other_json`, but keep its own keys if they
-    are newer.
+    """Return `settings_json` with the `compression` and `encryption` of `other_json`.
+
+    If `settings_json` has newer encryption keys, they are kept.
     """
     overrides = {name: json.loads(other_json)[name] for name in encodings_in(other_json)}
     encryption = json.loads(settings_json).get("encryption")

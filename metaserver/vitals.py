@@ -80,7 +80,7 @@ class Vitals:
                 self._disk_error = error.strerror or str(error)
             self._syncing_since_s = None
 
-    def described(self) -> admin_pb2.Evidence:
+    def evidence(self) -> admin_pb2.Evidence:
         return admin_pb2.Evidence(
             sync_s=statistics.median(self._syncs_s),
             sync_pending_s=0 if self._syncing_since_s is None else time.monotonic() - self._syncing_since_s,

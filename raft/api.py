@@ -172,8 +172,9 @@ class ClusterControl(Protocol):
         """The leader, as far as this node knows."""
 
     def alone_s(self) -> float:
-        """Return the seconds since this node last heard from a leader, or infinity if it has not heard from any since it
-        started, or has been removed from the cluster.
+        """Return the seconds since this node last heard from a leader.
+
+        The result is infinite if it has not heard from any since it started, or has been removed from the cluster.
         """
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:

@@ -161,7 +161,7 @@ def require_quorum(after: Membership, reachable: frozenset[str]) -> None:
         )
 
 
-def acquaintances(newest_first: Sequence[Membership]) -> Membership:
+def union(newest_first: Sequence[Membership]) -> Membership:
     """Return the union of these memberships, with the newest known addresses. These are the nodes to stay connected to while a
     change is uncommitted.
 

@@ -26,13 +26,15 @@ from keelfs.cli.main import make_app
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
 _NOTES: Final = "<!-- notes -->"
 _GENERATED: Final = re.compile(r"^## Commands\n.*?(?=^## Symbolic links\n)", re.MULTILINE | re.DOTALL)
-#: The arguments that "Conventions" explains once, by their names and by their help.
-_KNOWN: Final = ("SERVER", "URL")
-_PLACE: Final = re.compile(r"(A (path|(file or )?directory) on a mount|keel://\S+), or (keel://\S+|a path on a mount)\.")
+#: The section "Conventions" explains some arguments once for all commands. They are recognized by name or by help text.
+_CONVENTIONAL_ARGUMENTS: Final = ("SERVER", "URL")
+_CONVENTIONAL_HELP: Final = re.compile(
+    r"(A (path|(file or )?directory) on a mount|keel://\S+), or (keel://\S+|a path on a mount)\."
+)
 #: Most commands have this group of options, so the page lists only the commands that lack it.
-_USUAL: Final = "Connection"
+_CONNECTION: Final = "Connection"
 _COMMON: Final = "Common"
-_COMMON_FROM: Final = 3
+_COMMON_COMMANDS_MIN: Final = 3
 _REQUIRED: Final = " (required)"
 
 
@@ -80,7 +82,7 @@ def _groups(command: Any) -> Iterator[tuple[str, tuple[str, ...]]]:
         yield heading, tuple(map(_row, group))
 
 
-def _shared() -> dict[tuple[str, ...], str]:
+def _shared_groups() -> dict[tuple[str, ...], str]:
     """Map each option group that several commands have to its heading. If two groups have the same heading, the first wins."""
     groups = [group for command in COMMANDS.values() for group in _groups(command) if group[0] != "Options"]
     repeated = {heading: rows for heading, rows in reversed(groups) if groups.count((heading, rows)) > 1}
@@ -91,14 +93,14 @@ def _anchor(heading: str) -> str:
     return "#" + heading.lower().replace(" ", "-")
 
 
-def _common() -> list[str]:
+def _common_rows() -> list[str]:
     """Return the rows of the ungrouped options that several commands have. If two have the same name, the more
     frequent wins.
     """
     rows = Counter(
         row for command in COMMANDS.values() for heading, group in _groups(command) if heading == "Options" for row in group
     )
-    repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_FROM and _REQUIRED not in row]
+    repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_COMMANDS_MIN and _REQUIRED not in row]
     return sorted({_name(row): row for row in repeated}.values())
 
 
@@ -118,7 +120,7 @@ def _rows(command: Any, shared: dict[tuple[str, ...], str]) -> list[str]:
     argument_rows = [
         f"- `{word}`: {_text(text)}"
         for word, text in arguments.items()
-        if text and word not in _KNOWN and not _PLACE.fullmatch(text)
+        if text and word not in _CONVENTIONAL_ARGUMENTS and not _CONVENTIONAL_HELP.fullmatch(text)
     ]
     return argument_rows + [row for _, group in _groups(command) if group not in shared for row in group]
 
@@ -140,7 +142,9 @@ def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str
     inline_rows = [row for row in rows if homes[row] == name or _REQUIRED in row or not row.startswith("- `-")]
     links = [f"[`{_name(row)}`]({_anchor(homes[row])})" for row in rows if row not in inline_rows]
     links += [
-        f"[{title.lower()}]({_anchor(f'{title} options')})" for title, group in groups if group in shared and title != _USUAL
+        f"[{title.lower()}]({_anchor(f'{title} options')})"
+        for title, group in groups
+        if group in shared and title != _CONNECTION
     ]
     parts = (
         f"### {name}\n{f'`{usage}`: ' if usage else ''}{_text(command.help)}",
@@ -152,8 +156,8 @@ def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str
     return "\n\n".join(part for part in parts if part)
 
 
-def _named(commands: set[str]) -> str:
-    """List commands. A group's name stands for all of its commands."""
+def _command_list(commands: set[str]) -> str:
+    """Format a list of commands. If it has all commands of a group, the group's name replaces them."""
     covered = [
         name for name in TABLE if {command for command in COMMANDS if f"{command} ".startswith(f"keelfs {name} ")} <= commands
     ]
@@ -162,22 +166,22 @@ def _named(commands: set[str]) -> str:
 
 def _shared_section(heading: str, rows: Iterable[str]) -> str:
     text = "\n".join((f"### {heading} options\n", *rows))
-    if heading != _USUAL:
+    if heading != _CONNECTION:
         return text
     users = {name for name, command in COMMANDS.items() if heading in dict(_groups(command))}
     return (
         f"{text}\n- `--admin`: The server's administration address, if it is not its port + 1.\n\n"
-        f"All commands have these options, except {_named(COMMANDS.keys() - users)}.\n"
-        f"These lack only `--admin`: {_named({name for name in users if '--admin' not in options(name)})}."
+        f"All commands have these options, except {_command_list(COMMANDS.keys() - users)}.\n"
+        f"These lack only `--admin`: {_command_list({name for name in users if '--admin' not in options(name)})}."
     )
 
 
 def page(old: str) -> str:
-    """The page `old`, brought up to date."""
+    """Return the page `old` with its generated sections rebuilt."""
     (before,) = _GENERATED.findall(old)
     sections = re.findall(r"^### (keelfs [^\n]*)\n(.*?)(?=^###? |\Z)", before, re.MULTILINE | re.DOTALL)
     notes = {name: text.partition(_NOTES)[2].strip() for name, text in sections}
-    shared, common = _shared(), _common()
+    shared, common = _shared_groups(), _common_rows()
     homes = _homes(shared, common)
     index = [
         f"| {heading} | {' · '.join(_link(name) for name in rows if ' ' not in name)} |" for heading, rows in SECTIONS.items()

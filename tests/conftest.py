@@ -87,7 +87,10 @@ def _lasting_leases() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _unchanged_core_limit() -> Iterator[None]:
-    """Keep the use of a key from permanently lowering the limit on core dumps, which later tests' programs would inherit."""
+    """Protect this process's limit on core dumps.
+
+    Using a volume key would lower the hard limit permanently, and the programs of later tests would inherit it.
+    """
     with mock.patch("keelfs.objects.key_source.resource"):
         yield
 
@@ -122,7 +125,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selection.mark_unsampled(items)
     selection.deselect(config, items)
     if hasattr(config, "workerinput"):  # this is an xdist worker
-        positions = groups.places_of(map(selection.path_of, items))
+        positions = groups.start_positions(map(selection.path_of, items))
         items.sort(key=lambda item: positions[selection.path_of(item)])
     for item in items:
         item.add_marker(pytest.mark.xdist_group(groups.group_of(selection.path_of(item), item.name)))

@@ -48,7 +48,7 @@ def group_of(path: str, test: str) -> str:
     return next((folder for folder in SHARED if path.startswith(folder)), path)
 
 
-def places_of(paths: Iterable[str]) -> dict[str, float]:
+def start_positions(paths: Iterable[str]) -> dict[str, float]:
     """Return each file's position in the run, from 0 to 1. Waiting and CPU-bound files alternate, so that no core is idle."""
     ranks = {path: next((rank for rank, prefix in enumerate(WAITING) if path.startswith(prefix)), None) for path in paths}
     waiting = sorted((path for path, rank in ranks.items() if rank is not None), key=ranks.__getitem__)

@@ -29,7 +29,7 @@ _LIMITED: Final = {
     "Dentries": "NodeTable",
     "DirCache._dirs": "its limit",
     "Directories._followed": "FOLLOWED_MAX",
-    "Hedging._durations_s": "_PEERS",
+    "Hedging._durations_s": "_SAMPLES_MAX",
     "InvalidInodes": "NodeTable",
     "KernelNotifier.old_acls": "NodeTable",
     "LocalDir._known_dirs": "_KNOWN_DIRS_MAX",

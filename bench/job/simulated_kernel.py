@@ -94,7 +94,7 @@ class SimulatedKernel:
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
-        self._files.looks_again(CALLER.get().pid)
+        self._files.expect_repeated_lookups(CALLER.get().pid)
         return await call(path)
 
     async def _open(self, path: str) -> int:

@@ -21,7 +21,7 @@ from bench.models import jobs
 from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
-from jepsen.network import Lab, why_not
+from jepsen.network import Lab, why_unavailable
 from keelfs.tls.certificates import make_missing, make_node
 
 VOLUME: Final = "models"
@@ -217,7 +217,7 @@ def find_minio(settings: Settings) -> str:
 @contextlib.contextmanager
 def running(settings: Settings) -> Iterator[Site]:
     """Start a site, and remove it when the context exits. Raises BenchError, HarnessError."""
-    if reason := why_not():
+    if reason := why_unavailable():
         raise BenchError(reason)
     with contextlib.ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="models-", dir=settings.home))

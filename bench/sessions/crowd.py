@@ -149,7 +149,7 @@ class _Loop(uvloop.Loop):
 
 def run_crowd(main: Awaitable[None]) -> None:
     """Run a process of simulated mounts."""
-    descriptor_limit.raised()
+    descriptor_limit.raise_limit()
     configure_logs("error", "console")
     _Loop().run_until_complete(main)
 

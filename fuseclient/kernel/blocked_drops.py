@@ -31,7 +31,7 @@ class Blockers(NamedTuple):
     truncating: bool = False
 
 
-def around(reads: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def ranges_around(reads: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Return the page-aligned ranges that these reads do not touch, as (offset, length) in bytes.
 
     The last range has length 0, which means up to the end of the file.
@@ -45,7 +45,7 @@ def around(reads: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     return [*ranges, (position, 0)]
 
 
-async def without_old_pages(
+async def wait_until_pages_dropped(
     full_drop: asyncio.Future[None], blockers: Callable[[], Blockers], drop: Callable[[int, int], asyncio.Future[None] | None]
 ) -> None:
     """Wait until no stale page of a file is visible.
@@ -57,7 +57,7 @@ async def without_old_pages(
     while not full_drop.done():
         reads, truncating = blockers()
         if reads:
-            range_drops = [future for offset, length in around(reads) if (future := drop(offset, length)) is not None]
+            range_drops = [future for offset, length in ranges_around(reads) if (future := drop(offset, length)) is not None]
             if not range_drops:
                 return
             _, blocked = await asyncio.wait(range_drops, timeout=BLOCKED_S)

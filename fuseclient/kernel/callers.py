@@ -120,7 +120,7 @@ def _parse_stat_if_exiting(pid: int, parse: Callable[[str], bool]) -> bool:
         return False
 
 
-def parse_locks_open_file(syscall: str) -> bool | None:
+def parse_ofd_lock_wait(syscall: str) -> bool | None:
     """Whether /proc/PID/syscall shows a wait for a lock of an open file description. None: the thread is running."""
     fields = syscall.split()
     if fields[:1] == ["running"]:
@@ -132,10 +132,10 @@ def _syscall_of(pid: int) -> str:
     return Path(f"/proc/{pid}/syscall").read_text()
 
 
-async def locks_open_file(pid: int) -> bool:
+async def waits_for_ofd_lock(pid: int) -> bool:
     """Whether a thread waits for a lock of an open file description. False if unknown: process locks are far more common."""
     try:
-        return bool(parse_locks_open_file(await _sleeping_syscall(pid)))
+        return bool(parse_ofd_lock_wait(await _sleeping_syscall(pid)))
     except ValueError:
         return False
 

@@ -58,7 +58,7 @@ def warn_of_limited_lifetime(circumstance: str) -> None:
 class Dentries:
     """The kernel's cached names, by the inode number of their directory.
 
-    The table may still list names that the kernel has evicted. `forgot` removes them in batches.
+    The table may still list names that the kernel has evicted. `note_evicted` removes them in batches.
     """
 
     def __init__(self, nodes: NodeTable, clock: Callable[[], float] = monotonic) -> None:
@@ -191,7 +191,7 @@ class Dentries:
         copy = self._names.get(directory, {}).copy()
         return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())
 
-    def forgot(self, inodes: int) -> None:
+    def note_evicted(self, inodes: int) -> None:
         """Count inodes that the kernel has evicted. Their names are removed when they are a third of the table."""
         self._forgotten += inodes
         if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):

@@ -32,7 +32,7 @@ class Intake:
         self._thread = Workers("intake", 1)
         self._is_stopped = False
 
-    def stand_in(self, reader: Callable[[], None], receive: Callable[[bytes, int], None]) -> None:
+    def read_in_thread(self, reader: Callable[[], None], receive: Callable[[bytes, int], None]) -> None:
         """Read requests in the thread until one is short or none arrives, and then reinstall the event loop's `reader`.
 
         `receive` is called on the event loop with each request's buffer and size.
@@ -44,7 +44,7 @@ class Intake:
                 return
             buffer, size = read.result()
             if size >= LONG_REQUEST_BYTES:
-                self.stand_in(reader, receive)
+                self.read_in_thread(reader, receive)
             else:
                 loop.add_reader(self._fd, reader)
             if size:

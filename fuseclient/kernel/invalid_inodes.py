@@ -46,9 +46,9 @@ class InvalidInodes:
         #: attributes even after a newer invalidation, which then has had no effect. So no invalidation of such an inode is
         #: omitted until the kernel asks for its attributes again.
         self._changed: BoundedMap[int, None] = BoundedMap(_RECENT_MAX)
-        self._repaid_s = 0.0  # when the waits so far will be within their share
+        self._repaid_s = 0.0  # the time at which the waits so far will have fallen to _WAITING_SHARE
 
-    def needs(self, ino: int, *, data: bool) -> bool:
+    def must_invalidate(self, ino: int, *, data: bool) -> bool:
         """Return whether an invalidation must be sent, and if so, record it as sent. With `data`, it drops the pages too.
 
         This may block for up to WAKE_MAX_S, until the kernel has processed recent answers about the inode.
@@ -84,11 +84,11 @@ class InvalidInodes:
         """Whether an invalidation of the inode was omitted after `tick`."""
         return self._omitted.get(ino, 0) > tick
 
-    def asked(self, ino: int) -> None:
+    def note_getattr(self, ino: int) -> None:
         """Record that the kernel asks for an inode's attributes."""
         self._changed.pop(ino, None)
 
-    def answered(self, pid: int, inodes: Collection[int], *, is_change: bool) -> None:
+    def note_answer(self, pid: int, inodes: Collection[int], *, is_change: bool) -> None:
         """Record that a thread gets the attributes of these inodes."""
         self.waking.put(pid, (monotonic(), inodes))
         for ino in inodes:
@@ -100,7 +100,7 @@ class InvalidInodes:
                     self.inodes.pop(next(iter(self._changed)), None)
                 self._changed.put(ino, None)
 
-    def fills(self, ino: int, *, acls: bool) -> None:
+    def note_cache_fill(self, ino: int, *, acls: bool) -> None:
         """Record that the kernel may cache pages of an invalid inode, or its ACLs, which count as attributes."""
         if acls:
             del self.inodes[ino]

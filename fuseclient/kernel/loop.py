@@ -54,13 +54,13 @@ from keelfs.fuseclient.kernel.negotiation import (
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 from keelfs.fuseclient.kernel.routes import (
     AFTER_PAGES,
-    DESCRIBED,
+    INODES_IN_REPLY,
     STALE_IF_MISSING,
     OnSignal,
     Reply,
     Route,
     RouteContext,
-    kept_name,
+    reply_keeping_name,
     routes,
 )
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
@@ -246,7 +246,7 @@ class KernelDriver:
             if size is None:
                 return
             if size >= LONG_REQUEST_BYTES and self._senders is not None:
-                self._intake.stand_in(self._on_readable, self._receive_from)
+                self._intake.read_in_thread(self._on_readable, self._receive_from)
                 self._receive(size)
                 return  # the intake reads the next requests, and two readers could reorder them
             if self._receive(size) > until_s:
@@ -274,6 +274,7 @@ class KernelDriver:
                 raise ProtocolError(f"a request says that it has {length} bytes, {size} were read")
             route = self._routes.get(opcode)
             if route is None:
+                # The driver handles these itself: INIT, FORGET, INTERRUPT and the like, and unsupported opcodes.
                 self._handle_other(codec.Header._make(_unpack_header(self._buffer)))
                 return monotonic()
             self._requests[opcode] += 1
@@ -286,21 +287,28 @@ class KernelDriver:
             log.exception("request %d failed", opcode)
             return monotonic()
         ino = self._root if nodeid == p.ROOT_ID else nodeid
-        caller, value, now_s = _caller(uid, gid, pid), None, 0.0
+        caller = _caller(uid, gid, pid)
+        value, now_s = None, 0.0
+        # With the option idmap, the kernel sends no uid or gid in most requests, so they come from /proc (idmap.py).
         if self._identifies_callers:
             caller = identify(opcode, caller)
             uid = caller.uid
+        # The kernel has already created the cache entries that this request will fill. Record that now, and not only with the
+        # reply. Otherwise an invalidation that arrives while the request waits would be omitted as redundant.
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
-            self._invalid.fills(ino, acls=opcode == Opcode.GETXATTR)
+            self._invalid.note_cache_fill(ino, acls=opcode == Opcode.GETXATTR)
         self._invalid.waking.pop(pid, None)  # a new request proves that the thread has processed its last answer
-        if USER.get() != caller.uid:  # cheaper than setting it each time
+        # The data path divides its resources among users by USER, which tasks inherit. Comparing is cheaper than setting it.
+        if USER.get() != caller.uid:
             USER.set(caller.uid)
         try:
             # Check the lease first. If it ran out while this process was paused, the caches would give stale answers.
             if (renewal := self._check_lease()) is None:
                 value = route.call(self._ctx, ino, request, caller)
             else:
-                # This WRITE comes through an earlier worker's handle. Copy its data before the next request overwrites it.
+                # The call must wait for the lease's renewal, but a WRITE's data is a view of the buffer that the next request
+                # overwrites. Copy it. Open files keep the lease renewed, so this happens only with a handle of an earlier
+                # worker.
                 if opcode == Opcode.WRITE:
                     request = request._replace(data=memoryview(bytes(request.data)))
                 value = _call_async(functools.partial(route.call, self._ctx, ino, request, caller), after=renewal)
@@ -308,22 +316,31 @@ class KernelDriver:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if value is not None and hasattr(value, "__await__"):
                 self._answer_later(unique, route, ino, request, caller, value)
+            # Even a result that is ready may have to wait for a page drop. With the new size and the old pages, a program would
+            # read zeros in place of appended data (notify.py).
             elif not (self._ctx.pages.busy and self._delay_for_pages(unique, route, ino, request, caller, value)):
+                # If another mount has shortened the file, the kernel may ignore the end that a short READ implies, and return
+                # zeros beyond it. Such a READ is delayed or refused (file_ends.py).
                 checks_end = self._old_sizes and opcode == Opcode.READ
                 if not checks_end or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
                     reply = route.encode(self._ctx, unique, ino, request, value)
                     now_s = monotonic()  # before sending: the reply wakes the caller, which may preempt us
                     self._send(unique, route, ino, caller.pid, value, reply)
-        except asyncio.CancelledError:  # the operation awaited a cancelled future
+        except asyncio.CancelledError:
+            # The operation awaited a cancelled future. CancelledError is not an Exception, so without this clause the request
+            # would never be answered.
             self._refuse(unique, route, ino, request, caller, FsError(errno.EIO, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, caller, error)
         if not now_s:
+            # The request has failed or is still pending. A pending one is counted when it is answered, not here.
             now_s = monotonic()
             if meter is not None and unique in self._pending:
                 meter.begin(unique, (meter.lanes[self._lanes[opcode].name].waiting, began_s, ino, request, uid, pid))
                 return now_s
-        if meter is not None:  # inlined: a call would cost as much as all the counting
+        # Count every request, but record only the slow ones and a sample of the rest. This is inlined, because a call would
+        # cost as much as all the counting.
+        if meter is not None:
             lane = self._lanes[opcode]
             lane.countdown -= 1
             if lane.countdown <= 0 or now_s - began_s >= meter.record_from_s:
@@ -377,7 +394,7 @@ class KernelDriver:
             return
         abandoned = self._abandoned.pop(unique, None)
         if abandoned is not None:
-            unseen.completed(abandoned)
+            unseen.clean_up(abandoned)
 
     def _complete(self, unique: int, pending: Pending) -> None:
         """Answer a request whose operation has finished, unless it must be repeated or delayed."""
@@ -490,10 +507,10 @@ class KernelDriver:
     def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
         """Write a reply to the kernel. `value` is the result from which it was encoded."""
         # Record what this reply lets the kernel cache. Otherwise the next invalidation would be omitted as redundant.
-        if (described := DESCRIBED.get(route.encode)) is not None:
-            self._invalid.answered(pid, described(value), is_change=route.opcode not in _REPEATABLE)
+        if (described := INODES_IN_REPLY.get(route.encode)) is not None:
+            self._invalid.note_answer(pid, described(value), is_change=route.opcode not in _REPEATABLE)
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
-            self._invalid.fills(ino, acls=route.opcode == Opcode.GETXATTR)
+            self._invalid.note_cache_fill(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
             if reply.__class__ is bytes:
                 _write(self.fd, reply)
@@ -519,7 +536,7 @@ class KernelDriver:
             self._failures += 1
             log.error("%s failed", route.opcode.name, exc_info=error)
         # After a failed LOOKUP the kernel would drop the name, and detach the mounts below it (dentries.py).
-        if route.opcode == Opcode.LOOKUP and (reply := kept_name(self._ctx, unique, ino, request, code)):
+        if route.opcode == Opcode.LOOKUP and (reply := reply_keeping_name(self._ctx, unique, ino, request, code)):
             with contextlib.suppress(OSError):  # as in `_send_error`
                 self._send(unique, route, ino, caller.pid, None, reply)
             return
@@ -530,7 +547,7 @@ class KernelDriver:
         if code == errno.ENOENT and route.opcode in STALE_IF_MISSING:
             code = errno.ESTALE
         if code == errno.ESTALE:
-            self._ctx.operations.looks_again(caller.pid)
+            self._ctx.operations.expect_repeated_lookups(caller.pid)
         self._send_error(unique, code)
         if route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
             self._ctx.truncations.forget(ino, request.fh)  # only now: until the answer, a successor would need the mark
@@ -542,7 +559,7 @@ class KernelDriver:
             os.write(self.fd, replies.error(unique, code))
         except OSError as failure:
             # ENOENT, EINVAL: already answered or withdrawn. Otherwise the mount is gone, and the next read reports it.
-            log.debug("a refusal found no request: %s", failure)
+            log.debug("the kernel did not accept an error reply: %s", failure)
 
     # --- requests that the driver handles itself
 
@@ -634,7 +651,7 @@ def request_name(opcode: Opcode) -> str:
 
 def _inodes_in_answer(route: Route, value: Any) -> Iterable[int]:
     """Return the inodes whose attributes are in an answer."""
-    described = DESCRIBED.get(route.encode)
+    described = INODES_IN_REPLY.get(route.encode)
     return () if described is None else described(value)
 
 

@@ -69,7 +69,10 @@ class DriverOptions(NamedTuple):
         return self._replace(wanted=self.wanted & ~needing_opens, adaptive_readdirplus=False, nodes=UncountedNodes)
 
     def for_buffer(self, buffer_bytes: int) -> DriverOptions:
-        """Return the options with `max_background` raised to the number of WRITEs that fit in the buffer (at most 16 bits)."""
+        """Return the options with `max_background` raised to the number of WRITEs that fit in the buffer.
+
+        The protocol has 16 bits for this number.
+        """
         return self._replace(max_background=min(max(self.max_background, buffer_bytes // MAX_WRITE_BYTES), 0xFFFF))
 
 

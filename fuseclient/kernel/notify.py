@@ -12,7 +12,7 @@ are sent after the notification reach a kernel that has processed it.
 A program may see a file's new size only after the old pages are gone. The last of them is padded with zeros, and a reader at
 the end of the file would get these instead of what another mount has appended. So answers with attributes wait until the pages
 are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that takes too long, the attributes are sent in a way
-that the kernel does not cache them (`overtake`).
+that the kernel does not cache them (`void_if_dropping`).
 
 A name is dropped only if it has changed, because a drop detaches the mounts on it. Other names are expired (dentries.py). Where
 the kernel cannot be notified, the acknowledgement waits until the names have expired by themselves. It never waits for the lock
@@ -35,7 +35,7 @@ from typing import Final, Protocol
 from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
+from keelfs.fuseclient.kernel.blocked_drops import Blockers, wait_until_pages_dropped
 from keelfs.fuseclient.kernel.dentries import Dentries, Place
 from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
@@ -201,7 +201,7 @@ class KernelNotifier:
 
     def _needs_invalidation(self, ino: int, *, data: bool) -> bool:
         """Whether an invalidation must be sent. Always true unless the driver tracks the kernel's names and inodes."""
-        return self._dentries is None or not self._nodes.is_exact or self.invalid.needs(ino, data=data)
+        return self._dentries is None or not self._nodes.is_exact or self.invalid.must_invalidate(ino, data=data)
 
     def void_answers(self, ino: int) -> None:
         """Make the kernel ignore the inode's attributes in the answers to the lookups and GETATTRs that are under way."""
@@ -253,7 +253,7 @@ class KernelNotifier:
             self.old_acls.add(ino)
         return ino in self.old_acls
 
-    def changed_here(self, ino: int) -> None:
+    def note_local_change(self, ino: int) -> None:
         """Record a change by this mount. Call this before an answer that changes a file but does not include its size.
 
         After that answer, the kernel ignores the end of the file in the READs that are in flight (file_ends.py).
@@ -267,7 +267,7 @@ class KernelNotifier:
         Otherwise programs could read data that is not in the file. This returns when the drop has finished, or is blocked on
         the one page that the WRITE keeps locked. That page is incomplete, so it cannot be read.
         """
-        self.changed_here(ino)
+        self.note_local_change(ino)
         key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
             self._ranges.put(key, inval_range(*key))
@@ -394,7 +394,7 @@ class KernelNotifier:
         """Whether the kernel may still have old pages of the inode."""
         return self.pages.has(self._nodes.nodeid(ino))
 
-    def overtake(self, ino: int) -> None:
+    def void_if_dropping(self, ino: int) -> None:
         """Make the kernel ignore the inode's attributes in the next answer if it still has old pages. Call this before sending.
 
         This sends an invalidation, because the kernel ignores the answers to requests that began before one.
@@ -439,7 +439,7 @@ class KernelNotifier:
             await asyncio.sleep(remaining_s)
         for ino, full_drop in pages.items():
             if not full_drop.done():
-                await without_old_pages(
+                await wait_until_pages_dropped(
                     full_drop, partial(self.blockers, ino), partial(self._drop_range, self._nodes.nodeid(ino))
                 )
 
@@ -472,7 +472,7 @@ class KernelNotifier:
         for thread in threads:
             thread.join(max(0, deadline_s - time.monotonic()))
         if any(thread.is_alive() for thread in threads):
-            log.warning("a notification to the kernel is still held up; its thread ends with the mount")
+            log.warning("a notification to the kernel is still blocked; its thread ends with the mount")
             return
         self._channel.close()
 

@@ -37,7 +37,7 @@ class Programs:
             if not self._starting[key]:
                 del self._starting[key]
 
-    def decides(self, ino: int, pid: int) -> bool:
+    def take_exec_check(self, ino: int, pid: int) -> bool:
         """Whether this GETATTR may be the check that determines the credentials. True only once, unless `pid` is 0."""
         key = (ino, pid)
         if pid == 0:

@@ -41,7 +41,7 @@ from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_list, is_live
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.fuseclient.kernel.callers import locks_open_file
+from keelfs.fuseclient.kernel.callers import waits_for_ofd_lock
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, Place, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
@@ -85,6 +85,7 @@ class RouteContext:
         self.truncations = Truncations()
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_uncacheable = False
+        # There are three encoders, which let the kernel cache nothing, only attributes, or both names and attributes.
         self._uncached = self._replies(0, 0)
         self._contended = self._replies(0, operations.attr_ttl_s)
         self._usual = self._replies(operations.entry_ttl_s, operations.attr_ttl_s)
@@ -92,7 +93,8 @@ class RouteContext:
     def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> Replies:
         """The replies with these lifetimes. Missing names are cached only in a tree that never changes (dentries.py)."""
         negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
-        # Show live inode numbers only if the mount has one version of each file, or diff and cp would confuse two.
+        # A mount of a single snapshot shows the inode numbers of the live tree. Other mounts must not: two versions of a file
+        # would have the same device and inode number, and diff and cp would treat them as one file.
         is_one_snapshot = not is_live(self.root) and not is_list(self.root)
         encoder = Replies(
             entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s, live_numbers=is_one_snapshot
@@ -101,7 +103,10 @@ class RouteContext:
         return encoder
 
     def note_failure(self, ino: int, request: object) -> None:
-        """Remember a request that has failed or is short, if it may be a direct write."""
+        """Remember a failed or short WRITE that may have been direct. Other requests are ignored.
+
+        The kernel may follow such a write with a truncation, which must be refused (truncations.py).
+        """
         if isinstance(request, codec.Write) and request.flags & (os.O_DIRECT | os.O_APPEND):
             self.truncations.write_failed(ino, request.fh)
 
@@ -113,6 +118,8 @@ class RouteContext:
 
     @property
     def replies(self) -> Replies:
+        """The encoder to use now. Its replies are cacheable only if that is safe."""
+        # While a gate is closed, cached attributes would let path walks skip the GETATTR that the gate holds (gates.py).
         return self._usual if self.notifier.may_cache and not (self.is_uncacheable or self.gated) else self._uncached
 
     @property
@@ -121,7 +128,11 @@ class RouteContext:
         return bool(self.notifier.old_acls or self.notifier.has_inherited) and self.operations.acl
 
     def replies_in(self, directory: int) -> Replies:
-        """Return the encoder for replies with names in this directory. Names in a contended one are not cacheable."""
+        """Return the encoder for replies with names in this directory.
+
+        Names in a contended directory are not cacheable. They are likely to change again, and each invalidation would have to
+        wait for the directory's lock (dentries.py).
+        """
         usual = self.replies
         return self._contended if usual is self._usual and self.dentries.is_contended(directory) else usual
 
@@ -138,7 +149,7 @@ class RouteContext:
             if self.set_id:
                 self.set_id.difference_update(evicted)
             self.notifier.forget(evicted)
-            self.dentries.forgot(len(evicted))
+            self.dentries.note_evicted(len(evicted))
             self.operations.forget(evicted)
 
     def close(self, ino: int, fh: int) -> None:
@@ -157,7 +168,7 @@ class OnSignal(enum.Enum):
 
     LEAVES = enum.auto()  # a killed caller gets EINTR at once
     LINGERS = enum.auto()  # a killed caller gets EINTR after a grace period
-    CANCELS = enum.auto()  # any signal cancels the operation, whose result is the answer; a killed caller is as in LINGERS
+    CANCELS = enum.auto()  # any signal cancels the operation, whose outcome is sent; otherwise like LINGERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +187,8 @@ class Route:
 def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
+    # This caller's last lookup could not drop the former name of a moved directory, so this may be the kernel's only retry. It
+    # must wait for the drop, or the program could get ESTALE (dentries.py).
     if ctx.moved and caller.pid in ctx.moved:
         return _lookup_after_drop(ctx, ino, r, caller)
     answer = ctx.operations.names.lookup(ino, r.name, caller)
@@ -202,6 +215,7 @@ async def _await_lookup(
         if (former := ctx.dentries.place_elsewhere(attr.ino, ino)) is None:
             break
         expected_ino = attr.ino
+        # Record the new place first. A name that the table still lists as the directory's place is not dropped.
         ctx.dentries.moved(expected_ino, (ino, r.name))
         if not await ctx.notifier.drop_former_name(attr.ino, former, locked=ino):
             # The kernel may now fail with ESTALE and retry once. That lookup must wait for the drop, or it would fail too.
@@ -211,8 +225,11 @@ async def _await_lookup(
 
 
 def _clears_set_id(ctx: RouteContext, ino: int, caller: Caller) -> bool:
-    """Whether a change must clear set-id bits although the kernel does not request it: overlayfs, for example, makes its users'
-    changes with credentials of its own."""
+    """Return whether a change must clear the set-id bits even if the kernel does not request it.
+
+    overlayfs, for example, makes its users' changes with credentials of its own. Without this check, a user could modify a
+    set-id program and leave it privileged.
+    """
     return ino in ctx.set_id and not keeps_set_id(caller)
 
 
@@ -252,6 +269,8 @@ def _rmdir(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
 def _rename(ctx: RouteContext, ino: int, r: codec.Rename, caller: Caller) -> Any:
     target = ctx.nodes.ino(r.newdir)
     places = (ino, r.name), (target, r.newname)
+    # Enter the names in the table before reading `names_being_dropped`. The notifier's thread uses the opposite order, so
+    # either it skips its drop, or this rename sees the drop (`KernelNotifier._drop_name`).
     ctx.dentries.before_rename(*places)
     new_names = places if r.flags & RENAME_EXCHANGE else places[1:]
     if any(name in ctx.notifier.names_being_dropped for name in new_names) and ctx.dentries.has_directory(places):
@@ -262,8 +281,11 @@ def _rename(ctx: RouteContext, ino: int, r: codec.Rename, caller: Caller) -> Any
 
 
 async def _rename_over_directory(renaming: Awaitable[None]) -> None:
-    """Await a rename over a directory, and turn ENOENT into ESTALE. After ENOENT the kernel would drop the target's name too,
-    with the mounts below it. After ESTALE it looks up both names again, and finds out which one is missing."""
+    """Await a rename over a directory, and turn ENOENT into ESTALE.
+
+    After ENOENT the kernel would drop the target's name too, and detach the mounts below it. After ESTALE it looks up both
+    names again, and finds out which one is missing.
+    """
     try:
         await renaming
     except FsError as error:
@@ -285,14 +307,17 @@ _NOT_A_CHANGE: Final = ~(p.FATTR_FH | p.FATTR_LOCKOWNER)
 def _getattr(ctx: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
     # The kernel has dropped the inode's ACLs before it sent this request, so answers may be cached again.
     ctx.notifier.old_acls.discard(ino)
-    ctx.notifier.invalid.asked(ino)
+    ctx.notifier.invalid.note_getattr(ino)
+    # A request through a handle is neither a path walk nor the check of execve(2), so the cases below do not apply.
     if r.getattr_flags & p.GETATTR_FH:
         return ctx.operations.attributes.getattr(ino, r.fh)
     # This may be the permission check of a path walk, which would go on to use an outdated name (gates.py).
     if ino in ctx.gated and ctx.dentries.has_cached(ino):
         return _getattr_at_gate(ctx, ino, caller)
     answer = ctx.operations.attributes.getattr(ino, None)
-    return _require_set_id(answer) if ctx.programs and ctx.programs.decides(ino, caller.pid) else answer
+    # This may be the last check before execve(2) applies the set-id bits. It must fail if a write has cleared them since the
+    # open, or the modified program would run with privileges (programs.py).
+    return _require_set_id(answer) if ctx.programs and ctx.programs.take_exec_check(ino, caller.pid) else answer
 
 
 async def _getattr_at_gate(ctx: RouteContext, ino: int, caller: Caller) -> Attr:
@@ -302,8 +327,11 @@ async def _getattr_at_gate(ctx: RouteContext, ino: int, caller: Caller) -> Attr:
 
 
 async def _require_set_id(answer: Attr | Awaitable[Attr]) -> Attr:
-    """The attributes of a program that was set-id when it was opened; ESTALE if it is not any more. This makes execve(2) ignore
-    the set-id bits (programs.py). In any other call, the kernel looks the path up and asks again."""
+    """Return the attributes of a program that was set-id when it was opened. Raise ESTALE if it no longer is.
+
+    The error makes execve(2) ignore the set-id bits (programs.py). In any other system call it is harmless, because the kernel
+    resolves the path again and retries.
+    """
     attr = await answer if isinstance(answer, Awaitable) else answer
     if not replies.is_set_id(attr):
         raise FsError(errno.ESTALE)
@@ -348,7 +376,7 @@ def _change_attributes(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Ca
 
 def _statx(ctx: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:
     ctx.notifier.old_acls.discard(ino)
-    ctx.notifier.invalid.asked(ino)
+    ctx.notifier.invalid.note_getattr(ino)
     return ctx.operations.attributes.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
 
 
@@ -389,6 +417,7 @@ def _open(ctx: RouteContext, ino: int, r: codec.Open, caller: Caller) -> Any:
     if r.open_flags & p.OPEN_KILL_SUIDGID or (flags & os.O_TRUNC and _clears_set_id(ctx, ino, caller)):
         flags |= OPEN_KILL_PRIV
     opening = ctx.operations.io.open(ino, flags, caller)
+    # execve(2) is opening a set-id program. Remember the thread, so that `_getattr` recognizes its last permission check.
     if ctx.suid and r.flags & p.FMODE_EXEC and ino in ctx.set_id:
         return _open_program(ctx, ino, opening, caller)
     return opening
@@ -465,7 +494,7 @@ def _setlk(ctx: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> Any:
 
 async def _setlkw(ctx: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> None:
     lock = _lock_range(r)
-    if lock.kind == LOCK_RECORD and await locks_open_file(caller.pid):
+    if lock.kind == LOCK_RECORD and await waits_for_ofd_lock(caller.pid):
         lock = lock._replace(pid=0)  # an OFD lock belongs to no process, and must not get deadlock detection
     waiting = ctx.operations.locks.setlk(ino, r.fh, lock, wait=True)
     if waiting is not None:
@@ -510,8 +539,10 @@ def _done(ctx: RouteContext, unique: int, ino: int, r: Any, value: None) -> Repl
 
 def _register_entry(ctx: RouteContext, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the encoder for the reply."""
+    # Check the ACLs before adding the node. An inode from an earlier worker is detected only while the table lacks it.
     has_old_acls = ctx.may_have_old_acls and ctx.notifier.has_old_acls(attr.ino)
     encoder = (ctx.uncacheable() if has_old_acls else ctx).replies_in(parent)
+    # The notifier skips inodes and names that are missing from these tables, so their changes would never reach the kernel.
     ctx.nodes.add(attr.ino)
     if ctx.nodes.is_exact and name not in _PSEUDO_NAMES:
         ctx.dentries.add(parent, ((name, attr),), encoder.entry_ttl_s)
@@ -523,30 +554,37 @@ _PSEUDO_NAMES: Final = (b".", b"..", b"/")
 
 
 def _entry(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
+    # A page drop may still be pending, because answers wait for one only once and for a limited time. The kernel must not
+    # combine the new size with the old pages (notify.py).
     if ctx.pages.busy:
-        ctx.notifier.overtake(attr.ino)
+        ctx.notifier.void_if_dropping(attr.ino)
     return _register_entry(ctx, ino, r.name, attr).entry(unique, ctx.nodes.nodeid(attr.ino), attr)
 
 
 def _looked_up(ctx: RouteContext, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
         return _entry(ctx, unique, ino, r, attr)
+    # The name no longer exists. If it stayed in the table, a later failed lookup would be answered with its old inode.
     ctx.dentries.remove(ino, r.name)
     return ctx.replies.absent(unique)
 
 
-def kept_name(ctx: RouteContext, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
+def reply_keeping_name(ctx: RouteContext, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
     """Return a reply to a failed LOOKUP that lets the kernel keep its cached name, or None to send the error.
 
-    An error would detach the mounts below a name that may still exist. The kernel's next request fails instead.
+    After an error, the kernel would drop a name that may still exist, and detach the mounts below it. The kernel is made to
+    ignore the attributes in this reply, so it asks for them next, and that request fails instead.
     """
-    dentry = ctx.dentries.get(ino, r.name) if ctx.caches_names else None  # otherwise the error may depend on the caller
+    # On a mount that caches no names, such as one with squashing, the error may depend on the caller, and must be sent.
+    dentry = ctx.dentries.get(ino, r.name) if ctx.caches_names else None
     if dentry is None or dentry[0] not in ctx.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
         return None
-    # No invalidation may be sent now, so the kernel would accept the attributes.
+    # During a round of file_ends.py no invalidation may be sent, so the kernel would accept the zeroed attributes. Send the one
+    # error after which it keeps the name.
     if ctx.notifier.ends.is_deferred(dentry[0]):
         return replies.error(unique, KEEPS_NAME)
     ctx.notifier.void_answers(dentry[0])  # otherwise the kernel would accept the reply's zeroed attributes
+    # The kernel counts this reply as a reference, like any other successful lookup.
     ctx.nodes.add(dentry[0])
     return replies.same_entry(unique, dentry[0], dentry[2])
 
@@ -557,8 +595,9 @@ def _created(ctx: RouteContext, unique: int, ino: int, r: codec.Create, value: t
 
 
 def _note_unlink(ctx: RouteContext, parent: int, name: bytes) -> None:
+    """Record that a file loses this name. The kernel treats that as a change that overtakes its READs (file_ends.py)."""
     if ctx.notifier.ends.old_sizes and (dentry := ctx.dentries.get(parent, name)) is not None:
-        ctx.notifier.changed_here(dentry[0])
+        ctx.notifier.note_local_change(dentry[0])
 
 
 def _removed(ctx: RouteContext, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
@@ -571,6 +610,8 @@ def _renamed(ctx: RouteContext, unique: int, ino: int, r: codec.Rename, value: N
     old, new = (ino, r.name), (ctx.nodes.ino(r.newdir), r.newname)
     is_exchange = bool(r.flags & RENAME_EXCHANGE)
     _note_unlink(ctx, *new)
+    # The kernel moves its cached entry to the new name. If another mount has changed the old name, the notification would miss
+    # the entry, and a stale inode would stay cached under the new name.
     for source, target in ((old, new), (new, old)) if is_exchange else ((old, new),):
         if ctx.caches_names and ctx.dentries.may_be_outdated(*source):
             ctx.notifier.expire_renamed(*target)
@@ -580,19 +621,20 @@ def _renamed(ctx: RouteContext, unique: int, ino: int, r: codec.Rename, value: N
 
 def _attr(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if ctx.pages.busy:
-        ctx.notifier.overtake(attr.ino)
+        ctx.notifier.void_if_dropping(attr.ino)
     return ctx.replies.attr(unique, attr)
 
 
 def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
     """Encode the reply to SETATTR. The kernel accepts its attributes even after a newer invalidation."""
+    # The kernel is certain to replace its cached mode now. The encoder adds the inode again if it still has set-id bits.
     ctx.set_id.discard(attr.ino)
     return _attr(ctx, unique, ino, r, attr)
 
 
 def _statx_reply(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if ctx.pages.busy:
-        ctx.notifier.overtake(attr.ino)
+        ctx.notifier.void_if_dropping(attr.ino)
     return ctx.replies.statx(unique, attr)
 
 
@@ -615,29 +657,33 @@ def _data(ctx: RouteContext, unique: int, ino: int, r: codec.Read, pieces: Seque
 
 def _written(ctx: RouteContext, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
     ctx.totals.written_bytes += size
-    ctx.notifier.changed_here(ino)
+    # After this reply, the kernel ignores the end of the file in the READs that are in flight (file_ends.py).
+    ctx.notifier.note_local_change(ino)
+    # The kernel may truncate the file after a short direct write, as after a failed one (truncations.py).
     if size < r.size:
         ctx.note_failure(ino, r)
     if size < r.size and r.write_flags & p.WRITE_CACHE:
-        # Pages of a mapping: the kernel marks them as clean whatever size is returned, and msync(2) reports only errors.
+        # These are pages of a mapping. The kernel marks them as clean whatever size is returned, and msync(2) reports only
+        # errors. So a short count would lose data silently.
         return replies.error(unique, errno.EDQUOT)
     return replies.written(unique, size)
 
 
 def _allocated(ctx: RouteContext, unique: int, ino: int, r: object, value: None) -> Reply:
-    ctx.notifier.changed_here(ino)
+    ctx.notifier.note_local_change(ino)
     return replies.done(unique)
 
 
 def _copied(reply: Callable[[int, int], bytes]) -> Encode:
     def encode(ctx: RouteContext, unique: int, ino: int, r: codec.CopyFileRange, count: int) -> Reply:
-        ctx.notifier.changed_here(ctx.nodes.ino(r.nodeid_out))
+        ctx.notifier.note_local_change(ctx.nodes.ino(r.nodeid_out))
         return reply(unique, count)
 
     return encode
 
 
 def _opened_directory(ctx: RouteContext, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
+    # Clear the caching flags if a cached listing could not be dropped reliably: before Linux 6.16, or with takeover.
     return replies.opened(unique, directory if ctx.caches_listings else Opened(directory.fh))
 
 
@@ -665,6 +711,7 @@ def _listing_plus(ctx: RouteContext, unique: int, ino: int, r: codec.Read, items
         items = [item._replace(attr=None) if item.ino in omitted else item for item in items]
     encoder = ctx.replies_in(ino)
     listing = encoder.directory_plus(items, r.size)
+    # Count only the entries that fit into the reply and have attributes. The kernel would never send a FORGET for the rest.
     ctx.nodes.add_all([attr.ino for _, attr in listing.referenced])
     if ctx.nodes.is_exact:
         ctx.dentries.add(ino, listing.referenced, encoder.entry_ttl_s)
@@ -766,7 +813,7 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
 }
 
 #: For each encoder that sends attributes: a function that returns their inodes.
-DESCRIBED: Final[dict[Encode, Callable[[Any], Collection[int]]]] = {
+INODES_IN_REPLY: Final[dict[Encode, Callable[[Any], Collection[int]]]] = {
     _attr: lambda attr: (attr.ino,),
     _statx_reply: lambda attr: (attr.ino,),
     _looked_up: lambda attr: () if attr is None else (attr.ino,),

@@ -72,27 +72,27 @@ _INVALIDATE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
 }
 
 
-def succeeded(ctx: RouteContext, opcode: int, ino: int, value: Any) -> None:
+def close_opened(ctx: RouteContext, opcode: int, ino: int, value: Any) -> None:
     """Close what the operation opened: the kernel never got the handle."""
     close = _CLOSE.get(opcode)
     if close is not None:
         close(ctx, ino, value)
 
 
-def ended(ctx: RouteContext, opcode: int, ino: int, request: Any) -> None:
+def invalidate_affected(ctx: RouteContext, opcode: int, ino: int, request: Any) -> None:
     """Invalidate what the kernel has cached, also after a failure: the change may have been made all the same."""
     invalidate = _INVALIDATE.get(opcode)
     if invalidate is not None:
         invalidate(ctx, ino, request)
 
 
-def completed(abandoned: Pending) -> None:
+def clean_up(abandoned: Pending) -> None:
     """Clean up after an operation whose caller was released with EINTR. Failures are only logged."""
     future, route, ino, request, _, ctx, *_ = abandoned
     try:
-        succeeded(ctx, route.opcode, ino, future.result())
+        close_opened(ctx, route.opcode, ino, future.result())
     except (asyncio.CancelledError, FsError) as failure:
         log.debug("%s failed after its caller was interrupted: %s", route.opcode.name, failure)
     except Exception:
         log.exception("%s failed after its caller was interrupted", route.opcode.name)
-    ended(ctx, route.opcode, ino, request)
+    invalidate_affected(ctx, route.opcode, ino, request)

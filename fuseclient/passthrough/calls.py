@@ -94,7 +94,7 @@ class PassthroughCalls(OperationsWrapper):
         if backing and flags & os.O_ACCMODE == os.O_RDWR:
             if copy is None:
                 raise FsError(errno.EIO, "the passthrough copy is lost, and writes through a mapping would be lost too")
-            # The mount could not refuse writes through a mapping.
+            # Writes through a mapping bypass the mount, which could not stop them from overwriting an append-only file.
             if self._cache.files[ino].fixed or self._io.terms is not None:
                 raise FsError(errno.EPERM, "the file is append-only, and its passthrough copy is in use; open it with O_WRONLY")
             await copy.expose()
@@ -102,7 +102,7 @@ class PassthroughCalls(OperationsWrapper):
         if not backing:
             return opened
         if is_plain and is_current:
-            self._io.read_unseen(ino)
+            self._io.count_open_as_read(ino)
         # The kernel uses the copy directly only for a plain reader of a current copy. Direct I/O sends all other reads and
         # writes to the mount, although the handle names the backing file.
         return opened._replace(backing=backing, keep_cache=False, direct_io=not (is_plain and is_current))
@@ -142,8 +142,8 @@ class PassthroughCalls(OperationsWrapper):
             self._copies.drop(copy)
         return self._inner.io.write(ino, fh, offset, data, kill_priv)
 
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        writing = self._inner.written_before(ino, fh, offset, count)
+    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        writing = self._inner.resume_write(ino, fh, offset, count)
         return self._finish_write(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
 
     async def _finish_write(self, copy: LocalCopy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
@@ -238,7 +238,7 @@ class PassthroughCalls(OperationsWrapper):
         attr = await result_of(answer)
         copy = self._in_use.get(attr.ino)
         if copy is not None and not copy.is_current:
-            await asyncio.wait([copy.follow()], timeout=_ATTRIBUTES_S)
+            await asyncio.wait([copy.schedule_round()], timeout=_ATTRIBUTES_S)
         return attr
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
@@ -246,8 +246,9 @@ class PassthroughCalls(OperationsWrapper):
         return self._finish_listing(answer) if plus and self._in_use else answer
 
     async def _finish_listing(self, answer: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
-        """Omit the attributes of files whose copies are in use. The kernel then sends a lookup, which can wait for
-        an update.
+        """Omit the attributes of files whose copies are in use.
+
+        The kernel then sends a lookup, which can wait for the copy to be updated.
         """
         items = await result_of(answer)
         return [item._replace(attr=None) if item.ino in self._in_use else item for item in items]
@@ -261,13 +262,13 @@ class PassthroughCalls(OperationsWrapper):
         } & self._in_use.keys()
         if any(notification.HasField("watch_ended") for notification in notifications):
             changed.update(ino for ino, copy in self._in_use.items() if not copy.is_current)
-        return _wait_for_rounds([self._in_use[ino].follow() for ino in changed]) if changed else None
+        return _wait_for_rounds([self._in_use[ino].schedule_round() for ino in changed]) if changed else None
 
     def _reset(self, reason: str) -> None:
         for copy in self._copies.table.values():
             copy.invalidate_layout()
         for copy in self._in_use.values():
-            copy.follow()
+            copy.schedule_round()
 
 
 async def _wait_for_rounds(rounds: list[asyncio.Future[bool]]) -> None:

@@ -117,7 +117,7 @@ class Copies:
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
         was_rolled_back = record.cluster != self._parts.cluster or self._parts.meta.connector.was_told_gone_back
         if has_lost_session and was_rolled_back and record.is_exposed:
-            copy.note(is_fenced=True)
+            copy.update_record(is_fenced=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
                 fh = await self._parts.io.open_own(ino)
@@ -126,7 +126,7 @@ class Copies:
                 raise
             self.use(copy)
             self._parts.table.release(ino, fh)
-            copy.follow()
+            copy.schedule_round()
         elif record.digest == CHANGING:
             self.drop(copy)
 
@@ -148,7 +148,7 @@ class Copies:
         await self._parts.tasks.close()
         await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
         for copy in self.table.values():
-            copy.rest()
+            copy.end_use()
             copy.local.close()
         await asyncio.to_thread(self._directory.remove)
         return all(stored) and not self.has_lost
@@ -159,7 +159,7 @@ class Copies:
         """Give a file a copy if it qualifies and fits. Returns whether it has one."""
         has_copy = await asyncio.shield(self._make_once(ino, is_warmed=True))
         if has_copy and ino in self.table:
-            self.table[ino].note(is_warmed=True)
+            self.table[ino].update_record(is_warmed=True)
         return has_copy
 
     def is_filled(self, ino: int) -> bool:
@@ -227,7 +227,7 @@ class Copies:
         self._parts.records.set_copy(ino, record)
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=False)
         copy.used_s = time.monotonic()
-        if self._is_written(ino) or not await copy.follow():  # from here on, a write drops the copy
+        if self._is_written(ino) or not await copy.schedule_round():  # from here on, a write drops the copy
             self.drop(copy)
         return self.table.get(ino) is copy
 
@@ -244,8 +244,9 @@ class Copies:
         return number
 
     def _reserve(self, ino: int, size: int) -> bool:
-        """Reserve space for a copy of `size` bytes, and return whether it fits. Only a copy in use may exceed its
-        reservation.
+        """Reserve space for a copy of `size` bytes, and return whether it fits.
+
+        Only a copy that is in use may grow beyond its reservation.
         """
         copy = self.table[ino]
         extra_bytes = size - max(copy.local.size, self._reserved.get(ino, 0))
@@ -328,12 +329,12 @@ class Copies:
                 self.drop(copy)
             elif not copy.is_busy:
                 del self.in_use[ino]
-                copy.rest()
+                copy.end_use()
         elif not copy.is_busy:
             if local.is_exposed and (writes_back or self._is_unmapped(copy)):
                 copy.write_back(partial(self._is_unmapped, copy))
             elif not copy.is_current:
-                copy.follow()
+                copy.schedule_round()
 
     async def end_fence(self, ino: int) -> None:
         """Lift the fence of a copy now if no program has it open or mapped for writing any more."""

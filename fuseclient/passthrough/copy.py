@@ -157,7 +157,7 @@ class LocalCopy:
         """Whether another program has written to the local file, although no mapping was allowed to."""
         return self.local.is_touched and not self.local.is_exposed
 
-    def note(self, **changes: Any) -> None:
+    def update_record(self, **changes: Any) -> None:
         """Change fields of the copy's record, and save it for the next worker."""
         record = self.record._replace(**changes)
         if record != self.record and not self._is_closed:
@@ -168,7 +168,7 @@ class LocalCopy:
         """Mark the copy as in use, which keeps its file open. The file must already be open."""
         self._fh = self._fh or self._parts.table.share(self._file)
 
-    def rest(self) -> None:
+    def end_use(self) -> None:
         """Mark the copy as no longer in use, and release its file. The copy must not be busy."""
         fh, self._fh = self._fh, 0
         self._parts.table.release(self.ino, fh)
@@ -183,14 +183,14 @@ class LocalCopy:
 
         If the copy is not exposed, a fence affects no mapping, so a fenced handle is replaced with a new one.
         """
-        self.note(is_fenced=self.is_fenced, cluster=self._parts.cluster)
+        self.update_record(is_fenced=self.is_fenced, cluster=self._parts.cluster)
         if self._has_fenced_handle and not self.local.is_exposed:
             fenced_fh, self._fh = self._fh, self._parts.table.share(self._file)
             self._parts.table.release(self.ino, fenced_fh)
 
     def written(self, start: int, end: int) -> None:
         """Mark a range that a program on this mount has written as missing from the copy."""
-        self.note(digest=CHANGING)
+        self.update_record(digest=CHANGING)
         self._missing.append((start, end, True))
 
     def close(self, unregister: Callable[[int], None]) -> None:
@@ -200,23 +200,23 @@ class LocalCopy:
 
     async def _close(self, unregister: Callable[[int], None]) -> None:
         async with self._lock:
-            self.rest()
+            self.end_use()
             await self._parts.in_thread(partial(unregister, self.record.backing))
             await self._parts.in_thread(self.local.close)
 
     # rounds
 
-    def follow(self) -> asyncio.Future[bool]:
+    def schedule_round(self) -> asyncio.Future[bool]:
         """Schedule a round that begins after this call. Returns a future for whether it succeeded."""
         if self._next_round is None:
-            self._next_round = self._parts.start(self._follow())
+            self._next_round = self._parts.start(self._run_scheduled_round())
         return asyncio.shield(self._next_round)
 
     async def caught_up(self) -> bool:
         """Wait until the copy has all changes that the mount knows of now. Returns False if the update failed."""
-        return self.is_current or await self.follow()
+        return self.is_current or await self.schedule_round()
 
-    async def _follow(self) -> bool:
+    async def _run_scheduled_round(self) -> bool:
         async with self._lock:
             # Later callers need a new round, because this one may miss their changes.
             self._next_round = None
@@ -293,7 +293,7 @@ class LocalCopy:
         """
         if not self.is_in_use:
             raise FsError(errno.ESTALE, "the copy differs from the file")
-        self.note(digest=CHANGING)
+        self.update_record(digest=CHANGING)
         self._missing += [(start, end, False) for start, end in ranges]
 
     async def _copy_missing(self) -> bool:
@@ -331,7 +331,7 @@ class LocalCopy:
         if local.size < layout.size:
             await self._parts.in_thread(partial(local.resize, layout.size))
         if not (self._unstored or self._missing) and self.record.digest == CHANGING:
-            self.note(digest=layout.digest())
+            self.update_record(digest=layout.digest())
         return True
 
     async def _read(self, start: int, end: int) -> list[Any]:
@@ -370,7 +370,7 @@ class LocalCopy:
                     await self._parts.in_thread(self.local.expose)
             except OSError as error:
                 raise FsError(errno.EIO, f"cannot prepare the passthrough copy for writing: {error}") from error
-            self.note(is_exposed=True)
+            self.update_record(is_exposed=True)
 
     async def read(self, offset: int, size: int) -> bytes:
         """Read bytes from the copy, including the changes made through mappings."""
@@ -398,7 +398,7 @@ class LocalCopy:
                     storing = None if self.is_fenced else self._parts.table.fsync(self.ino, self._fh, False)
                     if storing is not None:
                         await storing
-                    self.note(is_exposed=False, is_fenced=False)
+                    self.update_record(is_exposed=False, is_fenced=False)
                     self.local.end_exposure()
                     self._update_fence()
             except (FsError, OSError) as error:
@@ -419,7 +419,7 @@ class LocalCopy:
                     self.local.accept(base, segment)  # so that the next round overwrites it
                     continue
                 self._unstored = merged([*self._unstored, (base, base + len(data))])
-                self.note(digest=CHANGING)
+                self.update_record(digest=CHANGING)
                 length = len(data)
                 if await result_of(self._parts.io.write(self.ino, self._fh, base, data, True)) < length:
                     raise FsError(errno.EDQUOT)

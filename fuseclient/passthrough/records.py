@@ -1,4 +1,4 @@
-"""What the next worker of a mount must know about passthrough, as notes in the takeover records.
+"""Saves the state of passthrough for the next worker, as notes in the takeover records.
 
 Handles are noted separately here, because the main records drop a handle that has lost writes, while the kernel still has it.
 """

@@ -174,7 +174,7 @@ class RecordedChanges:
 
     # --- one change
 
-    def made_here(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
+    def applied_locally(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
         """Track a change that was applied under a lease.
 
         If it `waits` in the journal, it is recorded now, before the kernel gets its answer (invariant T2). Otherwise
@@ -197,7 +197,7 @@ class RecordedChanges:
             change.parts = [self.unsent.pop(id(part)) for part in self._next_batch]
             change.first, change.mark = change.parts[0].order, change.parts[-1].order
             self._next_batch = []
-        elif request.at_ns:  # made under a lease, so `made_here` already tracks it
+        elif request.at_ns:  # made under a lease, so `applied_locally` already tracks it
             change = self.unsent.pop(id(request))
         elif kind in _DISPENSABLE:
             return
@@ -217,8 +217,9 @@ class RecordedChanges:
         if change is None:
             return
         if not response.errno:
-            # Drop a batch after its parts. If the worker died in between, a successor would send any parts without a batch
-            # again. Likewise, save each outcome before dropping its change, or a resent request would repeat it (invariant T3).
+            # Drop a batch only after its parts. In the opposite order, a crash in between would leave parts without a batch,
+            # and a successor would send them again. Likewise, save each outcome before dropping its change, or a resent request
+            # would repeat the change (invariant T3).
             for member in (*change.parts, change):
                 if member.unique in self._requests.open:
                     self._took_effect(member, member.response or response.SerializeToString())

@@ -24,7 +24,7 @@ from typing import Final, NoReturn
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.fuseclient import signals
-from keelfs.fuseclient.takeover.worker import Worker, exit_after, send_to_holder
+from keelfs.fuseclient.takeover.worker import Worker, exit_with_error, send_to_holder
 
 _MESSAGE_BYTES: Final = 200 << 10
 _PR_SET_PDEATHSIG: Final = 1
@@ -85,8 +85,8 @@ class Child:
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-        # The end of the channel is not enough: a killed worker may keep it open until its successor serves (worker_lock.py). A
-        # zombie's last messages must be read first, because they may carry its exit code or its error.
+        # Waiting for the channel to close is not enough: a killed worker may keep it open until its successor serves
+        # (worker_lock.py). A zombie's last messages must be read first, because they may carry its exit code or its error.
         if self._is_closed or (self._is_zombie() and not self._has_message()):
             self.channel.close()
             return False
@@ -145,5 +145,5 @@ def _run(
                 os._exit(ExitCode.FAILURE)
         send_to_holder(channel, {"exit_code": serve(make(channel))})
     except BaseException as error:
-        exit_after(channel, error)
+        exit_with_error(channel, error)
     os._exit(ExitCode.OK)

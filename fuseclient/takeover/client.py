@@ -13,7 +13,7 @@ from typing import Final, Unpack
 from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
-from keelfs.client.lease.replay import Made
+from keelfs.client.lease.replay import LocalChange
 from keelfs.client.lease.router import Router
 from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
@@ -199,7 +199,7 @@ class RecordedClient(MetaClient):
         request.id = unique if is_once_only else 0  # for `RecordedSession.submit`
         outcome = None
         if is_once_only and requests.earlier:
-            outcome = requests.repeated(unique, f"{self._records.changes.prefix}{kind}")
+            outcome = requests.take_outcome(unique, f"{self._records.changes.prefix}{kind}")
         if outcome is None:
             return super().change(request)
         # The session holds a file that a change has opened. This answer bypasses the session, so add the hold here.
@@ -315,14 +315,14 @@ class WorkerSession:
     def _record_leases(self, router: Router) -> None:
         """Record the changes under leases from now on, and give the router those of earlier workers."""
         changes, journal = self._records.changes, router.journal
-        router.on_change = changes.made_here
+        router.on_change = changes.applied_locally
         journal.on_batch = changes.join
         journal.losses.on_reported = changes.loss_reported
         journal.on_set_aside = changes.set_aside
         answers = {id(request): answer for request, answer in self.inherited}
         for change in sorted((*changes.sent.values(), *changes.unsent.values()), key=_journal_position):
             if change.request.at_ns:  # made under a lease, which must not be returned before the service has the change
-                parts = [Made(part.request, part.attr) for part in (change.parts if change.kind == BATCH else [change])]
+                parts = [LocalChange(part.request, part.attr) for part in (change.parts if change.kind == BATCH else [change])]
                 journal.adopt(change.request, parts, answers.get(id(change.request)))
 
 

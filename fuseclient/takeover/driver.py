@@ -162,12 +162,12 @@ class RecordingDriver(KernelDriver):
         opened = self._opened_by.pop(number, None)
         if opened is not None:  # the kernel never got this handle, so it would never release it
             self._ctx.close(*opened)
-        blame = self._recorded.came_again(number, now_s)
+        blame = self._recorded.note_resent(number, now_s)
         # A request that crashes every worker would make the mount unusable. A wait for a lock is exempt, because it may
         # legitimately outlast any number of workers.
         if blame >= _BLAME_MAX and opcode != Opcode.SETLKW:
             _log.error(
-                "a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name
+                "a request fails with EIO, because the mount's process died on every attempt", request=Opcode(opcode).name
             )
             if opcode == Opcode.WRITE:
                 self._ctx.note_failure(nodeid, self._routes[opcode].decode(self._frame, size))
@@ -183,11 +183,11 @@ class RecordingDriver(KernelDriver):
 
     def _write_once(self, ctx: RouteContext, ino: int, request: codec.Write, caller: Caller) -> Any:
         """Execute a WRITE, unless an earlier worker has already accepted its data."""
-        outcome = self._recorded.repeated(CURRENT.get(), WRITTEN)
+        outcome = self._recorded.take_outcome(CURRENT.get(), WRITTEN)
         if outcome is None:
             return self._write_data(ctx, ino, request, caller)
         request.data.release()
-        return ctx.operations.written_before(ino, request.fh, request.offset, outcome.bytes_done)
+        return ctx.operations.resume_write(ino, request.fh, request.offset, outcome.bytes_done)
 
     def _answer_later(
         self,

@@ -133,8 +133,9 @@ class Holder:
     # --- becoming the holder
 
     def _acquire(self) -> bool:
-        """Acquire the holder's lock, and the descriptor if the mount exists. Returns False if a signal stops the
-        holder first.
+        """Acquire the holder's lock, and the FUSE descriptor if the mount exists.
+
+        Returns False if a signal stops the holder first.
         """
         plan, deadline_s = self._plan, time.monotonic() + TIMEOUT_S
         while self._stopping_s is None:
@@ -365,7 +366,7 @@ class Holder:
             if self._has_timed_out(began_s):
                 return True
             time.sleep(_TICK_S / 10)
-        _log.warning("the process that was to take over the mount has failed; this one goes on")
+        _log.warning("the process that was to take over the mount has failed; this one resumes serving")
         self._listen()
         return False
 

@@ -95,7 +95,9 @@ async def _replay_writes(writes: RecordedWrites, file: OpenFile) -> None:
     """Put a file's inherited writes back into its buffer, oldest first."""
     inherited = writes.inherited.get(file.ino)
     while inherited is not None and (write := inherited.oldest()) is not None:
-        if write.size and file.data.mixes(_offset(file, write), write.size, write.append):  # another mount truncated it
+        if write.size and file.data.needs_flush_before(
+            _offset(file, write), write.size, write.append
+        ):  # another mount truncated it
             await file.data.flush()
             continue
         # With `replaying` set, the write keeps its existing record. With a second record, a crash now would apply it twice.
@@ -107,7 +109,7 @@ async def _replay_writes(writes: RecordedWrites, file: OpenFile) -> None:
         finally:
             writes.replaying = None
         inherited.remove(write)
-        file.killing |= write.kill_priv
+        file.clears_set_id |= write.kill_priv
         if waiting is not None:
             await waiting
 

@@ -57,7 +57,7 @@ class RecordedRequests:
         CURRENT.set(unique)
         self.open.setdefault(unique, {})
 
-    def came_again(self, unique: int, now_s: float) -> int:
+    def note_resent(self, unique: int, now_s: float) -> int:
         """Note that the kernel has resent a request. Returns its blame, or 0 if it had no attempt within SERIES_S."""
         self._expected.discard(unique)
         blame, at_s = self.tries.pop(unique, (0, now_s))
@@ -73,7 +73,7 @@ class RecordedRequests:
         """Record the outcome of an unanswered request's change, under the name of the operation.
 
         Only the first outcome with each name is kept, unless `again` is set. `is_inherited` means that an earlier worker has
-        made the change, so `repeated` must return this outcome.
+        made the change, so `take_outcome` must return this outcome.
         """
         slots = self.open.get(unique)
         if slots is None or (name in slots and not again):
@@ -83,7 +83,7 @@ class RecordedRequests:
         if is_inherited:
             self.earlier[unique][name] = pb.Response.FromString(response)
 
-    def repeated(self, unique: int, name: str) -> pb.Response | None:
+    def take_outcome(self, unique: int, name: str) -> pb.Response | None:
         """Return the outcome of a change that the request made under an earlier worker, or None. Each is returned only once."""
         earlier = self.earlier.get(unique)
         return earlier.pop(name, None) if earlier else None

@@ -25,7 +25,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.operations import Operations
 from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.statistics.meter import RequestMeter
-from keelfs.client.volume_url import VolumeUrl, following
+from keelfs.client.volume_url import VolumeUrl, follow_junctions
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -56,7 +56,7 @@ def send_to_holder(channel: socket.socket, message: dict[str, Any], *fds: int) -
         socket.send_fds(channel, [json.dumps(message).encode()], fds)
 
 
-def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
+def exit_with_error(channel: socket.socket, error: BaseException) -> NoReturn:
     """Report an error, and exit without cleaning up, which would close the session that a successor needs."""
     if isinstance(error, ClientError):
         send_to_holder(channel, {"error": str(error), "exit_code": error.exit_code})
@@ -142,7 +142,7 @@ class Worker:
             yield
         except BaseException as error:
             if self._has_served:
-                exit_after(self._channel, error)
+                exit_with_error(self._channel, error)
             raise
 
     async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
@@ -156,7 +156,7 @@ class Worker:
             return await top.connect(target, name, **options)
 
         volume, subdir = self.records.tree.url
-        return await following(replace(url, volume=volume, subdir=subdir) if volume else url, attempt)
+        return await follow_junctions(replace(url, volume=volume, subdir=subdir) if volume else url, attempt)
 
     async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""

@@ -135,9 +135,10 @@ class RecordedWrites:
     def file(self, ino: int) -> FileWrites:
         return FileWrites(self, ino)
 
-    def grown(self, size: int) -> Awaitable[None] | None:
-        """Account for a new record of `size` bytes, and start a flush if needed. Returns an awaitable if the writer
-        must wait.
+    def account_for(self, size: int) -> Awaitable[None] | None:
+        """Account for a new record of `size` bytes, and start a flush if needed.
+
+        Returns an awaitable if the writer must wait.
         """
         space = self._space
         space.add(USER.get(), size + _EXTRA_BYTES)
@@ -181,7 +182,7 @@ class FileWrites:
         head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, version, append, kill_priv)
         slot = writes.put(order, head, data)
         self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv, user=USER.get()))
-        return writes.grown(len(data))
+        return writes.account_for(len(data))
 
     def dated(self, mtime_ns: int) -> None:
         replaying = self._volume_writes.replaying

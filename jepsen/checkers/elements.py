@@ -5,7 +5,7 @@
 
 A name whose add was acknowledged is present until its removal is invoked. A name whose removal was acknowledged never
 reappears. No name appears without an add, and none is removed twice. Every listing must reflect the changes of its own mount.
-Those of other mounts may appear a little later, so only the final reads must reflect them.
+Other mounts' changes may appear a little later, so only the final reads must reflect them.
 """
 
 from __future__ import annotations

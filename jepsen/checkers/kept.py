@@ -1,6 +1,6 @@
 """Checks that every closed file is in place, or that its mount has set it aside and logged the new path.
 
-    CLOSE  key: the path from the mount's root; value: a mark, the contents' ID. Only one mount overwrites a file. Two mounts
+    CLOSE  key: the path from the mount's root; value: a mark (an ID of the data). Only one mount overwrites a file. Two mounts
            may create the same path with O_EXCL, and then both files count.
     LOOK   result: {path: mark} of all files, from one mount's final read
     ASIDE  result: [[path, new path, mark found there], ...] for each line of a mount's log that names such a file

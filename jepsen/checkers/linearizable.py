@@ -77,7 +77,7 @@ def check(operations: Iterable[Operation], model: Model, configurations_max: int
     """Return one violation for each key whose history is not linearizable. Raises Undecided."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in operations:
-        if operation.kind != FAIL and (operation.known or model.changes(operation)):
+        if operation.kind != FAIL and (operation.is_determinate or model.changes(operation)):
             by_key[operation.key].append(operation)
     violations = []
     for key, history in by_key.items():
@@ -93,7 +93,7 @@ def search(
     """Return the first completion that no linearization explains, or None if there is none. Raises Undecided."""
     operations = model.simplify(operations)
     events = [(operation.called, 0, index) for index, operation in enumerate(operations)]
-    events += [(operation.returned, 1, index) for index, operation in enumerate(operations) if operation.known]
+    events += [(operation.returned, 1, index) for index, operation in enumerate(operations) if operation.is_determinate]
     events.sort()
     free_bits: list[int] = []
     bits: dict[int, int] = {}
@@ -104,7 +104,7 @@ def search(
     for _, is_completion, index in events:
         operation = operations[index]
         if not is_completion:
-            if operation.known:
+            if operation.is_determinate:
                 bits[index] = bit = free_bits.pop() if free_bits else 1 << (len(pending))
                 pending[bit] = operation
             else:

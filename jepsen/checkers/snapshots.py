@@ -1,7 +1,7 @@
 """Checks snapshots of a directory in which programs change subdirectories, each as trees.py describes.
 
     CREATE, DELETE  key: the snapshot's name
-    READ            key: its name; result: [every subdirectory, {subdirectory: a look as in trees.py} for some of them]
+    READ            key: its name; result: [every subdirectory, {subdirectory: its `look` result (trees.py)} for some of them]
     LIST            result: the names of all snapshots, at the end of the run
 
 A snapshot shows each subdirectory as it was after one of its changes, so invariants across its files hold. It contains every
@@ -69,7 +69,7 @@ def _check_listings(operations: Sequence[Operation], created: dict[str, Operatio
         for name, creation in created.items():
             last = deleted.get(name, creation)
             should_exist = last is creation and creation.kind == OK
-            if last.known and (name in listing.result) != should_exist:
+            if last.is_determinate and (name in listing.result) != should_exist:
                 yield Violation(KEPT, f"{name} is {'missing' if should_exist else 'still there'}", (last, listing))
 
 
@@ -78,7 +78,9 @@ class _Absences:
 
     def __init__(self, operations: Sequence[Operation], changes: Sequence[Operation]) -> None:
         waits = [
-            operation for operation in operations if operation.known and operation.returned - operation.called > trees.WAITED_S
+            operation
+            for operation in operations
+            if operation.is_determinate and operation.returned - operation.called > trees.WAITED_S
         ]
         self._times: dict[int, list[tuple[float, float]]] = defaultdict(list)  # by mount
         for client in {change.client for change in changes}:
@@ -89,7 +91,7 @@ class _Absences:
                 if end - start > trees.SILENT_S and any(op.called < end and start < op.returned for op in symptoms):
                     self._times[client].append((start, end))
 
-    def excuse(self, change: Operation, until: float) -> bool:
+    def was_absent_after(self, change: Operation, until: float) -> bool:
         """Return whether the mount that made `change` was dead or unreachable between its completion and `until`."""
         return any(start < until and change.returned < end for start, end in self._times[change.client])
 
@@ -110,7 +112,7 @@ class _Series:
         changes, (names, looks) = self._changes, read.result
         completed = bisect.bisect(changes, creation.called, key=lambda change: change.returned)
         invoked = bisect.bisect(changes, creation.returned, key=lambda change: change.called)
-        if completed and self._absences.excuse(changes[completed - 1], creation.returned):
+        if completed and self._absences.was_absent_after(changes[completed - 1], creation.returned):
             completed = max(
                 [count for count, change in enumerate(changes[:completed], 1) if change.op == trees.SYNC], default=0
             )

@@ -47,7 +47,10 @@ def check(operations: Iterable[Operation]) -> list[Violation]:
 
 
 def _completed(final_reads: Iterable[Operation], delivered: list[Any]) -> Iterator[Operation]:
-    """Yield the final reads, completing each tail from `delivered`. Skip tails without overlap, because the gap is unknown."""
+    """Yield the final reads, prepending the trimmed start of each tail from `delivered`.
+
+    A tail that does not overlap `delivered` is skipped, because the changes between the two are unknown.
+    """
     for read in final_reads:
         if read.op != "tail":
             yield read

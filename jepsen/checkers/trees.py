@@ -136,7 +136,9 @@ class _Outages:
 
     def __init__(self, operations: list[Operation]) -> None:
         self._waits = [
-            operation for operation in operations if operation.known and operation.returned - operation.called > WAITED_S
+            operation
+            for operation in operations
+            if operation.is_determinate and operation.returned - operation.called > WAITED_S
         ]
         self._success_times: dict[int, list[float]] = defaultdict(list)  # by mount, ascending
         for returned, client in sorted(

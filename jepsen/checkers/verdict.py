@@ -25,4 +25,7 @@ class Violation:
 
 
 class Undecided(HarnessError):
-    """A checker reached no verdict, because the search is too large or the history proves nothing. Jepsen's `:unknown`."""
+    """A checker reached no verdict, because the search is too large or the history proves nothing.
+
+    This is neither a pass nor a violation, like Jepsen's `:unknown`.
+    """

@@ -118,7 +118,9 @@ def _lose_power(cluster: Cluster, names: Sequence[str], rng: random.Random) -> F
     nodes.kill(cluster, names)
     lost = [name for name in names if cluster.disks[name].lose_power()]
     torn_bytes = sum(
-        damage.tear_log(data, rng) for name in names for data in group_directory.chosen(cluster.data(name), None).values()
+        damage.tear_log(data, rng)
+        for name in names
+        for data in group_directory.select_directories(cluster.data(name), None).values()
     )
     torn_note = f", except for {torn_bytes} bytes of the last write" if torn_bytes else ""
     return Fault(" ".join(names), lambda: f"unsynced data was lost{torn_note}" if names and lost == names else "")
@@ -161,7 +163,7 @@ def flip_state(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
         key = damage.flip_state(cluster.data(name), rng)
         try:
             cluster.nodes[name].start()
-            is_detected = name in cluster.different()
+            is_detected = name in cluster.diverged_nodes()
         except ProgramError:
             is_detected = True
         if is_detected:

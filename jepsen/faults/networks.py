@@ -15,7 +15,10 @@ def _others(cluster: Cluster, name: str) -> list[str]:
 
 
 def packet_fault(cluster: Cluster, description: str, before: int = 0) -> Fault:
-    """Return a fault whose effect is the number of affected packets. `before` is the count of rules already removed."""
+    """Return a fault whose effect is the number of affected packets.
+
+    `before` is the number of packets that matched iptables rules which have since been removed.
+    """
 
     def effect() -> str:
         count = before + cluster.lab.caught()

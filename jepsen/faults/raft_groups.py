@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from jepsen.cluster import AT_REST, Cluster, wait_for
 from jepsen.faults.fault import Fault, NoEffect
 from jepsen.history import FAIL, INVOKE, OK, Kind
-from jepsen.node import Node, held_down
+from jepsen.node import Node, down_marker
 from jepsen.programs import is_stopped
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -46,7 +46,7 @@ def _nodes(cluster: Cluster) -> dict[str, Node]:
 
 
 def _move_fault(cluster: Cluster, move: _Move, detail: str = "") -> Fault:
-    return Fault(f"{move}{detail}", lambda: "moved" if cluster.await_rest(move.volume) == move.target else "")
+    return Fault(f"{move}{detail}", lambda: "moved" if cluster.await_move_end(move.volume) == move.target else "")
 
 
 def move_volume(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
@@ -79,11 +79,13 @@ def move_and_abort(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     cluster.admin.move_volume(move.volume, move.target)
     time.sleep(rng.random() * _MOVE_S / 2)
     cluster.admin.abort_move(move.volume)
-    return Fault(str(move), lambda: "too late, already moved" if cluster.await_rest(move.volume) == move.target else "aborted")
+    return Fault(
+        str(move), lambda: "too late, already moved" if cluster.await_move_end(move.volume) == move.target else "aborted"
+    )
 
 
 @contextlib.contextmanager
-def moving(cluster: Cluster, rng: random.Random, note: Callable[[Kind, str], None]) -> Iterator[None]:
+def moving_volumes(cluster: Cluster, rng: random.Random, note: Callable[[Kind, str], None]) -> Iterator[None]:
     """Move volumes one at a time throughout the block, despite other faults. `note` records each invocation and completion."""
     stop = threading.Event()
 
@@ -119,9 +121,9 @@ def moving(cluster: Cluster, rng: random.Random, note: Callable[[Kind, str], Non
 def _take_down_group(cluster: Cluster, rng: random.Random, number: signal.Signals, effect: Callable[[list[int]], str]) -> Fault:
     """Signal a random Raft group's server on every node. `effect` gets the group's process IDs just before healing."""
     group, nodes = rng.choice(cluster.raft_groups), _nodes(cluster).values()
-    lost = tuple(volume for volume in cluster.volumes if cluster.await_rest(volume) == group)
+    lost = tuple(volume for volume in cluster.volumes if cluster.await_move_end(volume) == group)
     wait_for(lambda: all(group in node.servers().values() for node in nodes), f"the servers of Raft group {group}")
-    held_down(cluster.home, group).touch()
+    down_marker(cluster.home, group).touch()
     if not all([node.signal_group(group, number) for node in nodes]):  # noqa: C419 - signal every node
         raise NoEffect(f"Raft group {group} did not run on all nodes")
     description = f"Raft group {group} with {' '.join(lost) or 'no volume'}"

@@ -64,8 +64,9 @@ class ClosedFilesWorkload:
         return step
 
     def _rival(self, root: Path, recorder: Recorder) -> None:
-        """Make conflicting changes through another mount. Most fail, unless the file's mount is unreachable and has not sent
-        it.
+        """Make conflicting changes to a recent file through another mount.
+
+        Most of them fail, unless the mount that wrote the file is unreachable and has not sent it to the servers yet.
         """
         time.sleep(recorder.rng.random() * _RIVAL_PAUSE_S)
         if not self._newest:
@@ -81,7 +82,7 @@ class ClosedFilesWorkload:
 
     def finish(self, root: Path, recorder: Recorder) -> None:
         for mount_root in mounts(root).values():
-            with contextlib.suppress(OSError):  # the sync may fail to report files that were set aside
+            with contextlib.suppress(OSError):  # the sync can fail if files were set aside
                 sync_path(mount_root)
         log = root.parents[2] / f"{root.parent.name}.log"
         recorder.invoke(kept.LOOK, "", None, partial(_read_marks, root), changes=False)

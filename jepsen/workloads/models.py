@@ -70,7 +70,7 @@ def publish(root: Path, name: str) -> None:
 def read(root: Path, name: str, offset: int, length: int, recorder: Recorder) -> None:
     def compare() -> str:
         with open(root / name, "rb") as file:
-            # Drop the page cache, so that the mount serves it.
+            # Drop the cached pages, so that the read reaches the mount.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.seek(offset)
             return checker.difference(file.read(length), contents(name)[offset : offset + length], offset)

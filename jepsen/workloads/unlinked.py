@@ -50,7 +50,7 @@ class UnlinkedWorkload:
         recorder.invoke("keep", "names", None, lambda: os.listdir(root) or True, changes=False)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
-        unknown = any(operation.op == "unlink" and not operation.known for operation in operations)
+        unknown = any(operation.op == "unlink" and not operation.is_determinate for operation in operations)
         return unique.check_kept(operation for operation in operations if operation.key != "names" or not unknown)
 
 

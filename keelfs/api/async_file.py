@@ -321,8 +321,9 @@ class AsyncFile:
         return self._client is self._connection.current
 
     async def _ready(self, *, reads: bool = False, writes: bool = False, offset: int = 0) -> FileHandle:
-        """Validate a call's access mode and offset, and return the handle. After a fork, reopen the file in the child's
-        session.
+        """Validate a call's access mode and offset, and return the handle.
+
+        After a fork, this reopens the file in the child's session.
         """
         if (reads and not self.readable()) or (writes and not self.writable()):
             raise io.UnsupportedOperation(f"File not open for {'reading' if reads else 'writing'}")
@@ -332,7 +333,7 @@ class AsyncFile:
             if self.writable() and not self._connection.is_closed:
                 raise FsError(errno.EBADF, "only the process that has opened a file for writing can use it")
             client = await self._connection.client()
-            client.files.recall(self.ino, self._volume)
+            client.files.register_inode(self.ino, self._volume)
             handle = FileHandle(client.files, self.ino, await client.files.io.open_own(self.ino, os.O_DIRECT))
             if self.closed or self._client is client:  # a concurrent call has closed or reopened the file
                 handle.close()

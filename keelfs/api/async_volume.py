@@ -249,7 +249,10 @@ class AsyncVolume:
         return await self.stat(path, follow_symlinks=False)
 
     async def exists(self, path: AnyPath) -> bool:
-        """Return whether the path exists. Unlike os.path.exists, raise inconclusive errors such as PermissionError."""
+        """Return whether the path exists.
+
+        Unlike os.path.exists, this raises an error, such as PermissionError, if it cannot determine the answer.
+        """
         return bool(await self._mode(path))
 
     async def isdir(self, path: AnyPath) -> bool:
@@ -263,7 +266,7 @@ class AsyncVolume:
     @on_loop
     async def _mode(self, path: AnyPath) -> int:
         with OsErrors(path):
-            attr = await names.found(await self._paths(), path)
+            attr = await names.find_or_none(await self._paths(), path)
             return 0 if attr is None else mode_of(attr)
 
     @on_loop
@@ -531,7 +534,7 @@ class AsyncVolume:
     async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]], *, writes: bool = True) -> T:
         with OsErrors(path):
             paths, ino = await self._paths(), 0
-            if await names.found(paths, path) is None:  # snapshots outlive their directory
+            if await names.find_or_none(paths, path) is None:  # snapshots outlive their directory
                 components = [name for name in encoded(path).split(b"/") if name != b"."]
             else:
                 resolved = await paths.place(path, follow=True)
@@ -669,7 +672,7 @@ class AsyncVolume:
 
 async def _in_volume(paths: PathResolver, path: bytes) -> tuple[VolumeUrl, bytes]:
     """Return the URL of the volume that contains `path`, after any junctions, and the path within that volume."""
-    await names.found(paths, path)  # the lookup discovers the junctions on the path
+    await names.find_or_none(paths, path)  # the lookup discovers the junctions on the path
     top, below = await paths.last_volume([name for name in path.split(b"/") if name not in (b"", b".")])
     url = (await paths.files.volumes.reach(top))[1].meta.url
     return url, path if top == paths.files.root else b"/" + b"/".join(below)

@@ -36,7 +36,7 @@ from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.node_note import shared_note
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.volume_url import BelowJunction, VolumeUrl, following
+from keelfs.client.volume_url import BelowJunction, VolumeUrl, follow_junctions
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
@@ -87,7 +87,7 @@ class Client:
         Raises ClientError or FsError.
         """
         async with contextlib.AsyncExitStack() as stack:
-            meta = await following(config.url, partial(_attach, config))
+            meta = await follow_junctions(config.url, partial(_attach, config))
             keep_session(meta, config.access, stack)
             config = replace(config, url=meta.url, access=meta.dialer.access)
             read_only = config.read_only or meta.terms.read_only

@@ -17,7 +17,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import NS, Attr, times_of
 from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, AttrChanges, DirItem
-from keelfs.core.name_order import place_of
+from keelfs.core.name_order import sort_key
 
 NO_CHANGES: Final = AttrChanges(0, 0, 0, 0, 0, 0, 0, 0)
 _CONCURRENT_GETATTRS: Final = 64
@@ -110,7 +110,7 @@ class DirEntry:
 
 def place(item: DirItem) -> bytes:
     """Return an entry's sort key in name order: its name, with a trailing slash for a directory."""
-    return place_of(item.name, item.type)
+    return sort_key(item.name, item.type)
 
 
 class NameOrder:
@@ -126,7 +126,10 @@ class NameOrder:
         self._used = 0
 
     async def first(self, start: bytes) -> DirItem | None:
-        """Return the first entry whose sort key is at least `start`, which must never decrease. It may lack attributes."""
+        """Return the first entry whose sort key is at least `start`, or None at the end. The entry may lack attributes.
+
+        `start` must not decrease from one call to the next.
+        """
         while True:
             while self._items and place(self._items[0]) < start:
                 self._items.popleft()

@@ -50,8 +50,9 @@ class FileHandle:
         return as_bytes(pieces) if size < PIECE_BYTES else await asyncio.to_thread(as_bytes, pieces)
 
     def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
-        """Write with one request, which copies `data` immediately. Return the bytes written, which may be fewer
-        near a quota.
+        """Write with one request, which copies `data` immediately.
+
+        Return the number of bytes written. The write may be short near a quota's limit.
         """
         return result_of(self.files.io.write(self.ino, self.fh, offset, data, kill_privileges))
 

@@ -53,8 +53,9 @@ class Lent:
 
     @contextlib.contextmanager
     def used(self) -> Iterator[memoryview]:
-        """Access the buffer from any thread. The block must not await or keep a view. Raises ValueError if the loan
-        has ended.
+        """Yield the buffer's bytes, in any thread. The block must not await, or keep a view of them.
+
+        Raises ValueError if the caller that lent the buffer has left its own `with` block.
         """
         with self._changed:
             if self._has_ended:

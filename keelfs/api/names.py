@@ -20,7 +20,7 @@ from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, mode_of
 from keelfs.client.files.namespace import RENAME_NOREPLACE
-from keelfs.client.files.permission import wanted_by
+from keelfs.client.files.permission import access_mask_for
 from keelfs.client.operations import OPEN_KILL_PRIV, DirItem
 
 _OPEN_TRIES: Final = 4
@@ -51,7 +51,7 @@ async def open_file(paths: PathResolver, path: AnyPath, flags: int, mode: int) -
 
 
 async def _open_existing(paths: PathResolver, resolved: ResolvedPath, flags: int) -> int:
-    attr, access_mask = resolved.existing(), wanted_by(flags)
+    attr, access_mask = resolved.existing(), access_mask_for(flags)
     if flags & os.O_EXCL:
         raise FsError(errno.EEXIST)
     if is_directory(attr):
@@ -65,7 +65,8 @@ async def _open_existing(paths: PathResolver, resolved: ResolvedPath, flags: int
     if access_mask & os.W_OK:
         paths.require_writable()
     await paths.require(attr, access_mask)
-    # Otherwise the file system would assume that the data is in the page cache, and that no read follows.
+    # Forget the file's cached pages. Otherwise the file system would assume that the kernel has the data, and that no read
+    # follows.
     paths.files.client_at(attr.ino).files.cache.pages.drop(attr.ino)
     return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
@@ -86,7 +87,7 @@ async def mkdir(paths: PathResolver, path: AnyPath, mode: int) -> None:
 async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: bool) -> None:
     """Create a directory and its missing parents. As in os.makedirs, only the last one gets `mode`."""
     missing = [path]
-    while (ancestor := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, ancestor) is None:
+    while (ancestor := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await find_or_none(paths, ancestor) is None:
         missing.append(ancestor)
     for ancestor in reversed(missing[1:]):
         with ignoring(errno.EEXIST):
@@ -94,12 +95,12 @@ async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: boo
     try:
         await mkdir(paths, path, mode)
     except FsError as error:
-        attr = await found(paths, path) if exist_ok and error.errno == errno.EEXIST else None
+        attr = await find_or_none(paths, path) if exist_ok and error.errno == errno.EEXIST else None
         if attr is None or not is_directory(attr):
             raise
 
 
-async def found(paths: PathResolver, path: AnyPath) -> Attr | None:
+async def find_or_none(paths: PathResolver, path: AnyPath) -> Attr | None:
     """Return the attributes of a path, or None if it does not exist. Inconclusive errors, such as EACCES, are raised."""
     try:
         return await paths.find(path)

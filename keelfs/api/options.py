@@ -99,8 +99,9 @@ def config_of(url: str, options: Options) -> Config:
 
 
 def _settings(options: Options) -> Settings:
-    """Return the settings, overridden by `options`. They are reread each time, because a notebook may change its
-    environment.
+    """Return the settings, overridden by `options`.
+
+    They are reread each time, because a notebook may change its environment.
     """
     overrides = {name: value for name, value in options.items() if name in DEFAULTS}
     texts: dict[str, Any] = {name: value if isinstance(value, bool) else _text(value) for name, value in overrides.items()}
@@ -122,13 +123,13 @@ def _is_writable(directory: Path) -> bool:
 def _group(options: Options, cache_bytes: int) -> GroupSettings | None:
     """Return the cache group's settings, if any. The weight is 0, because processes are too short-lived to own blocks."""
     name, is_encrypted = options.get("cache_group", ""), options.get("group_encryption", True)
-    return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
+    return GroupSettings.from_options(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
 
 
 def _access(url: VolumeUrl, settings: Settings, options: Options) -> ConnectionSecurity:
     has_tls_options = options.keys() & _TLS
     files = (
-        ClientTlsFiles.given(settings.tls_ca, settings.tls_cert, settings.tls_key)
+        ClientTlsFiles.from_options(settings.tls_ca, settings.tls_cert, settings.tls_key)
         if has_tls_options
         else settings.tls_files(url.addresses)
     )

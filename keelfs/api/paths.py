@@ -21,7 +21,7 @@ from keelfs.client.attr import Attr, lacks_xattrs, mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.permission import others_may_link
-from keelfs.core.snapshots.namespace import spelled_out
+from keelfs.core.snapshots.namespace import expand_shorthand
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class PathResolver:
             if creates and trailing_slash and not names and name not in DOTS:
                 raise FsError(errno.EISDIR)
             attr = ancestors[-1] if name in DOTS else await result_of(files.names.lookup(parent.ino, name, self.caller))
-            if attr is None and b"@" in name and await self._is_snapshot(parent, expansion := spelled_out(name)):
+            if attr is None and b"@" in name and await self._is_snapshot(parent, expansion := expand_shorthand(name)):
                 names += reversed(expansion)
             elif attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
                 links += 1
@@ -152,8 +152,9 @@ class PathResolver:
         return chain if resolved.name in DOTS else [*chain, resolved.existing()]
 
     async def at(self, path: AnyPath, act: Callable[[Attr], Awaitable[T]], *, follow: bool = True) -> T:
-        """Call `act` with the attributes of a path. If another client has replaced the inode meanwhile, resolve it and retry
-        once.
+        """Call `act` with the attributes of a path, and return its result.
+
+        If another client has replaced the inode meanwhile, resolve the path again and retry once.
         """
         attr = await self.find(path, follow=follow)
         try:
@@ -179,7 +180,7 @@ class PathResolver:
 
     def again(self) -> PathResolver:
         """Return a resolver for a retry. Its lookups go to the server, which keeps the inodes found alive for a few seconds."""
-        self.files.looks_again(_RETRY_PID)
+        self.files.expect_repeated_lookups(_RETRY_PID)
         return PathResolver(self.client, self.caller._replace(pid=_RETRY_PID))
 
     async def free(self, path: AnyPath, *, directory: bool = False) -> ResolvedPath:

@@ -60,21 +60,18 @@ class Protector:
         return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
 
     async def deliberate_protection(self, parent: Attr, directory: Attr) -> list[Loss]:
-        """Like `own_protection`, but return nothing if any user's plain mkdir with a permissive umask gives these
-        permissions.
+        """Like `own_protection`, but return an empty list if the directory's permissions look like the defaults.
+
+        That is the case if they are what a plain mkdir by its owner would give, with a umask that keeps no user out.
         """
         losses = await self.own_protection(directory)
         if not losses or set(losses) & set(protection.SETTINGS):
             return losses
         permissions, parent_permissions = await self.permissions(directory), await self.permissions(parent)
-        return (
-            []
-            if permissions
-            == parent_permissions.inherited(
-                permissions.uid, permissions.gid, stat.S_IFDIR | 0o777, protection.UMASK & ~permissions.mode
-            )
-            else losses
+        defaults = parent_permissions.inherited(
+            permissions.uid, permissions.gid, stat.S_IFDIR | 0o777, protection.UMASK & ~permissions.mode
         )
+        return [] if permissions == defaults else losses
 
     async def _value(self, attr: Attr, name: bytes) -> bytes:
         with ignoring(errno.ENODATA, errno.EOPNOTSUPP):
@@ -94,13 +91,13 @@ class Protector:
         inheritable = _inheritable(await writer.permissions(target[-1]))
         is_ordinary = not (own.access or own.default or parent.default) and own.mode & 0o044 == 0o044
         inherits = is_ordinary and inheritable not in ((None, b""), _inheritable(parent))
-        # The writer cannot change attributes.
+        # The copy also inherits if the writer's grant does not allow it to change attributes.
         inherits |= not writer._files.client_at(target[-1].ino).meta.terms.read_write
         losses = await self.own_protection(way[-1]) if is_directory(way[-1]) else []
         settings = [loss for loss in losses if loss in protection.SETTINGS]
         return Origin(
             own,
-            protection.barriers_left(sorted(source_ancestors), sorted(target_ancestors), writer._caller.uid),
+            protection.lost_barriers(sorted(source_ancestors), sorted(target_ancestors), writer._caller.uid),
             inherits,
             settings,
         )
@@ -153,8 +150,9 @@ class Protector:
         return template.owned_by(initial.uid, template.gid if may_keep else caller.gid)
 
     async def _change(self, attr: Attr, current: Permissions, target: Permissions) -> None:
-        """Change the permissions of a private inode. Set the owners first, so that the ACL and mode never apply to the old
-        ones.
+        """Change the permissions of an inode that other users cannot access yet.
+
+        The owner and group are set first, so that the new ACL and mode never give access to the old ones.
         """
         attributes, caller = self._files.attributes, self._caller
         if current[:2] != target[:2]:

@@ -176,14 +176,16 @@ class Runner:
             self._loop.call_soon_threadsafe(_Call(functools.partial(_logged, work), lambda: None).start, self)
 
     def run_delaying_forks(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Run `work` as a task that a fork waits for. It may import modules, whose import locks would stay held in
-        the child.
+        """Run `work` as a task, and make any fork wait until it has finished.
+
+        `work` may import modules, and a child that was forked meanwhile would inherit their held import locks.
         """
         return self._connecting.add(asyncio.ensure_future(work))
 
     def track(self, file: IO[Any], volume: object) -> None:
-        """Register a file for `flush`. Keep its underlying layer alive, so that the garbage collector cannot close
-        that first.
+        """Register a file for `flush`.
+
+        This keeps the file's underlying layer alive, so that the garbage collector cannot close it before the file.
         """
         self._writers[file] = volume, getattr(file, "buffer", None) or getattr(file, "raw", None)
 

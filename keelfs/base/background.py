@@ -32,7 +32,7 @@ class ReadyPipe:
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
-    def tell(self, remarks: Sequence[str] = ()) -> None:
+    def report_ready(self, remarks: Sequence[str] = ()) -> None:
         """Report that the command is ready. The parent prints `remarks`, which the user would miss in the child's log."""
         self._write(READY + "\n".join(remarks).encode("utf-8", "replace"))
         notify_ready()

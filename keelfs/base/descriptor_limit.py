@@ -6,7 +6,7 @@ from typing import Final
 WANTED: Final = 1 << 16
 
 
-def raised(connections: int = 0) -> int:
+def raise_limit(connections: int = 0) -> int:
     """Raise the process's limit to WANTED, or to twice the connections, as far as allowed. Returns the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY

@@ -14,16 +14,16 @@ async def wait_at_most(event: asyncio.Event, limit_s: float) -> None:
             await event.wait()
 
 
-class News(asyncio.Event):
+class Notifier(asyncio.Event):
     """An edge-triggered event, which never stays set."""
 
-    def tell(self) -> None:
+    def notify_all(self) -> None:
         """Wake all current waiters. Later waiters block until the next call."""
         self.set()
         self.clear()
 
     async def until(self, is_done: Callable[[], bool], limit_s: float | None = None) -> None:
-        """Wait until `is_done()` is true, rechecking after each `tell`. Return after `limit_s` at the latest."""
+        """Wait until `is_done()` is true, rechecking after each `notify_all`. Return after `limit_s` at the latest."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):  # noqa: TID251  # operations may not import this module
                 while not is_done():

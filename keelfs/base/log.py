@@ -64,7 +64,7 @@ def log_as_library() -> None:
 
 
 def quiet_library(name: str, *, keep_errors: bool = False) -> None:
-    """Drop a third-party library's records, except the critical ones."""
+    """Drop a third-party library's log records below CRITICAL or, with `keep_errors`, below ERROR."""
     logging.getLogger(name).setLevel(logging.ERROR if keep_errors else logging.CRITICAL)
 
 

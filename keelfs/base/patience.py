@@ -12,11 +12,13 @@ from keelfs.base.exit_codes import ExitCode
 T = TypeVar("T")
 
 
-def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Callable[[ClientError], None] | None = None) -> T:
+def call_with_retries(
+    call: Callable[[], T], limit_s: float, *, errno: int = 0, on_retry: Callable[[ClientError], None] | None = None
+) -> T:
     """Retry an idempotent call every second, for up to `limit_s`.
 
-    If `errno` is given, retry on that error, and otherwise while the cluster is unavailable. `tell` is called with each error
-    that is retried.
+    If `errno` is given, retry on that error, and otherwise while the cluster is unavailable. `on_retry` is called with each
+    error that is retried.
     """
     deadline_s = time.monotonic() + limit_s
     while True:
@@ -26,6 +28,6 @@ def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Ca
             is_transient = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
             if not is_transient or time.monotonic() > deadline_s:
                 raise
-            if tell is not None:
-                tell(error)
+            if on_retry is not None:
+                on_retry(error)
         time.sleep(1)

@@ -25,7 +25,7 @@ _SHORT_HELP_LENGTH_MAX: Final = 1000
 _TYPE: Final = re.compile(r"<[^|>]+>")  # such as <int range>, but not the choices <a|b>
 _OLD_TYPE: Final = re.compile(r"(?<= )[A-Z_][A-Z_ ]*$")  # before typer 0.27: INTEGER RANGE
 
-#: Typer sees one placeholder, which `Command` replaces with an option for each field.
+#: Marks a parameter as a group of options. Typer sees one placeholder, which `Command` replaces with an option for each field.
 Group = Annotated[_T, typer.Option(parser=str, hidden=True)]
 
 
@@ -95,7 +95,8 @@ class Command(TyperCommand):
 
         try:
             with ExitStack() as stack:
-                stack.enter_context(preserving_owner(data := Path(ctx.params["data"])))
+                data = Path(ctx.params["data"])
+                stack.enter_context(preserving_owner(data))
                 if self.sets_up:
                     from keelfs.admin.node.node_directory import setting_up
 
@@ -113,11 +114,9 @@ class Command(TyperCommand):
         """Write nothing, because `format_options` lists the arguments. Older releases of typer use click, which calls this."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
+        # Older releases of typer escape brackets even without rich.
         rows = [
-            (
-                parameter,
-                (_left_column(parameter, row[0]), row[1].replace("\\[", "[")),
-            )  # older releases of typer escape brackets even without rich
+            (parameter, (_left_column(parameter, row[0]), row[1].replace("\\[", "[")))
             for parameter in self.get_params(ctx)
             if (row := parameter.get_help_record(ctx))
         ]

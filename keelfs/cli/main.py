@@ -174,7 +174,7 @@ def _run(words: list[str]) -> None:
         except ClientError as error:
             from keelfs.client.volume_url import BelowJunction  # imported late, to keep `keelfs --version` fast
 
-            if not isinstance(error, BelowJunction) or words == (rewritten := [*map(error.respelled, words)]):
+            if not isinstance(error, BelowJunction) or words == (rewritten := [*map(error.translate, words)]):
                 raise
             words = rewritten
 

@@ -4,7 +4,7 @@
 
 It mounts in the background and returns when the mount answers, with mount(8)'s exit codes. Every setting of `keelfs mount` is
 an option, `cache_size=50GiB` for example; the rest are options of the kernel, or for fstab and ignored. At boot there is no
-environment, so `credentials=FILE` names a file of variables, as systemd's EnvironmentFile= has them.
+environment, so `credentials=FILE` names a file of variables, in systemd's EnvironmentFile= format.
 A machine may boot before its servers, so with `_netdev` or `nofail` it keeps trying; `retry=DURATION` limits that.
 
 umount(8) runs the same program as `umount.fuse.keelfs`. It waits until all data is stored, so that a shutdown loses none.
@@ -28,7 +28,7 @@ from keelfs.base.console import fail, fail_by_bug, say
 from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, read_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
-from keelfs.base.patience import patiently
+from keelfs.base.patience import call_with_retries
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES, mount_in_background
 from keelfs.config.standard_options import effective_options
@@ -114,7 +114,9 @@ def run(words: Sequence[str]) -> None:
     say_once = lru_cache(16)(say)
     with immutable(mountpoint) as is_protected:
         warning = "" if is_protected else f" (programs can write into the bare directory {mountpoint})"
-        patiently(attempt, translation.retry_s, tell=lambda error: say_once(f"not mounted yet, trying again{warning}: {error}"))
+        call_with_retries(
+            attempt, translation.retry_s, on_retry=lambda error: say_once(f"not mounted yet, trying again{warning}: {error}")
+        )
 
 
 def run_unmount(words: Sequence[str]) -> None:

@@ -85,13 +85,13 @@ class ClientConfig:
     store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # load what programs will probably read next
     consistency: str = "session"
-    node: str = AUTO  # see Placement.wish
+    node: str = AUTO  # see Placement.preference
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
     keys: KeySource | None = None  # of an encrypted volume
     takes_commands: bool = False  # whether plain users can run commands through this mount (commands/)
-    mounted: MountedTree = field(default_factory=MountedTree, compare=False)  # for those commands
-    shares: Transfers | None = None  # for an attached volume: see Transfers
+    mounted: MountedTree = field(default_factory=MountedTree, compare=False)  # the state that those commands need
+    shares: Transfers | None = None  # for an attached volume: the Transfers whose limits it shares
 
     @property
     def cache_owner(self) -> str:
@@ -247,7 +247,7 @@ def cross_junctions(
         async with contextlib.AsyncExitStack() as own_stack:
             own_log = tree_log.of_volume(volume)
             own_stack.push_async_callback(own_log.close)
-            meta = await top.meta.connect_beside(volume, nodes.keys(), own_log.connect)
+            meta = await top.meta.connect_to_volume(volume, nodes.keys(), own_log.connect)
             for node in meta.dialer.placement.nodes:
                 nodes.put(node, True)
             _follow_credentials(meta, config.access, own_stack)
@@ -263,7 +263,7 @@ def cross_junctions(
                 options = replace(options, acl=meta.settings.acl)
             files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
             own_stack.push_async_callback(files.close)
-            files.cache.handles.count_with(top.files.cache.handles)
+            files.cache.handles.share_counter_with(top.files.cache.handles)
             enable_set_aside(meta, own_parts.data, files, set_aside, str(meta.url))
             log_archived_paths(meta, own_parts.data, files, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)

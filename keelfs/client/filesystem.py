@@ -101,6 +101,7 @@ class LocalCopies(Protocol):
 class FileSystem:
     """Implements Operations. Create it on the event loop that makes all calls. Commits take quota from `reservation`."""
 
+    # Set by `close` if written data or changes could not be stored.
     has_lost = False
     copies: LocalCopies | None = None  # with passthrough
 
@@ -137,10 +138,10 @@ class FileSystem:
         self._update_caching_mode()
 
     def _needs_lease(self) -> bool:
-        """Whether the lease must stay renewed, because programs may see cached data without a call of `check_lease`.
+        """Return whether the lease must stay renewed, because programs may see cached data without waiting for a renewal.
 
-        Only kernel requests wait for that check. Clients without a kernel, long kernel cache lifetimes, and open files or
-        directories all bypass it.
+        Only requests from the kernel can wait for `check_lease`. A client without a kernel cannot. With long cache lifetimes,
+        open files or open directories, the kernel also serves cached data without sending any request.
         """
         cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s)
         return cache.kernel is None or ttl_s > CACHED_S or bool(cache.files or cache.handles.dirs)
@@ -175,7 +176,7 @@ class FileSystem:
         if self._is_uncached:
             cache.allow_caching(False)
 
-    def looks_again(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int) -> None:
         self.cache.repeated_lookups.expect(pid)
 
     def is_cut_off(self) -> bool:
@@ -190,8 +191,8 @@ class FileSystem:
             attrs.pinned.pop(ino, None)
         self.times.uses.cached.discard_all(inodes)
 
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return self.io.written_before(ino, fh, count)
+    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        return self.io.resume_write(ino, fh, count)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         storing = self.table.fsync(ino, fh, datasync)

@@ -142,7 +142,7 @@ class KernelCache(Protocol):
         """Make the kernel revalidate a directory's names at their next use, and drop its listing. No mounts are detached."""
 
     def note_remote_change(self, ino: int) -> None:
-        """Record that another mount has changed an inode. If it is a directory, its names get a TTL of 0 for a while."""
+        """Record that another mount has changed an inode. For a while, new replies about names in it get a TTL of 0."""
 
     def caches_names(self, ino: int) -> bool:
         """Whether the kernel may use a name in this directory without a lookup."""
@@ -276,11 +276,11 @@ class Operations(Protocol):
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""
 
-    def looks_again(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int) -> None:
         """Called when the kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
 
     def forget(self, inodes: Sequence[int]) -> None: ...
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         """Complete a write whose data an earlier worker has already accepted (docs/concepts/takeover.md)."""
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...

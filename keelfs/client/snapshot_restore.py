@@ -290,7 +290,7 @@ class _Walk:
         changed = [(before, after) for before, after in pairs if before != after]
         old_permissions = [before for before, _ in changed]
         live_permissions = [after for _, after in changed]
-        self._barriers[directory.ino] = protection.barriers_left(old_permissions, live_permissions, self._cred.uid)
+        self._barriers[directory.ino] = protection.lost_barriers(old_permissions, live_permissions, self._cred.uid)
 
     async def merge(self, old: Attr, ino: int, path: bytes) -> None:
         """Plan the steps that make the live directory `ino` equal to the snapshot's directory `old`."""
@@ -328,7 +328,7 @@ class _Walk:
             return original
         groups = self._cred.gid, *self._cred.groups
         target = original.owned_by(current.uid, original.gid if original.gid in groups else current.gid)
-        keeps_setgid = target == current or target.gid in groups  # a chmod by somebody outside the group clears it
+        keeps_setgid = target == current or target.gid in groups  # a chmod by a user outside the group clears setgid
         return target if keeps_setgid else target._replace(mode=target.mode & ~stat.S_ISGID)
 
     async def _make_private(self, ino: int, current: Permissions, owners: Permissions) -> None:

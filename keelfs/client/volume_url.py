@@ -53,7 +53,7 @@ class Address:
         except ValueError:
             return False
 
-    def told_by(self, node: Address) -> Address:
+    def as_reported_by(self, node: Address) -> Address:
         """Return this address, which `node` has reported, with a wildcard host replaced by the host of `node`.
 
         A single server that listens on all addresses of its machine does not know which one its clients use.
@@ -114,7 +114,7 @@ class BelowJunction(ClientError):
             return None
         return replace(url, volume=self.target, subdir=b".snapshots/" + rest[1:] if rest[:1] == b"@" else rest[1:])
 
-    def respelled(self, word: str) -> str:
+    def translate(self, word: str) -> str:
         """Apply `follow` to a command-line argument. Return it unchanged unless it is a URL that reaches this junction."""
         try:
             return str(self.follow(VolumeUrl.parse(word)) or word)
@@ -122,8 +122,11 @@ class BelowJunction(ClientError):
             return word
 
 
-async def following(url: VolumeUrl, attempt: Callable[[VolumeUrl], Awaitable[T]]) -> T:
-    """Call `attempt` with the URL, and retry behind each junction. The loop ends because the path gets shorter each time."""
+async def follow_junctions(url: VolumeUrl, attempt: Callable[[VolumeUrl], Awaitable[T]]) -> T:
+    """Call `attempt` with the URL. Whenever it reaches a junction, retry with the URL of the attached volume.
+
+    The loop ends because the path gets shorter each time.
+    """
     while True:
         try:
             return await attempt(url)

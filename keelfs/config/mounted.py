@@ -64,8 +64,9 @@ def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> P
 
 
 def _start_ticks(pid: int) -> int:
-    """Return a process's start time in clock ticks since boot, which detects PID reuse. Raises OSError if it is exiting or
-    gone.
+    """Return a process's start time in clock ticks since boot, by which callers detect a reused PID.
+
+    Raises OSError if the process is exiting or has exited.
     """
     process = Path("/proc", str(pid))
     if not (process / "cmdline").read_bytes():  # an exiting process has released its memory
@@ -140,14 +141,16 @@ class MountRecord:
             return None
 
     def is_abandoned(self) -> bool:
-        """Return whether the mount's process is dead or exiting. Always False from another PID namespace, which
-        cannot check.
+        """Return whether the mount's process is dead or exiting.
+
+        In another PID namespace this cannot be checked, and the result is False.
         """
         return self._read().get("pid_namespace") == os.readlink("/proc/self/ns/pid") and self.pid() is None
 
     def is_left_by(self, pid: int) -> bool:
-        """Return whether process `pid` exited without removing its record, because it was killed or failed to store
-        its data.
+        """Return whether the process `pid` has exited without removing its record.
+
+        That happens if it was killed, or failed to store its data.
         """
         return self._read().get("pid") == pid and self.pid() is None
 

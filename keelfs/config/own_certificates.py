@@ -1,4 +1,6 @@
-"""Automatic certificates for servers on loopback addresses. Without TLS, every local user could act as root.
+"""Automatic certificates for servers on loopback addresses that were started without any.
+
+Without TLS, every local user could act as root.
 
 Each user has one certificate authority, `~/.config/keelfs/certs`, for all of these servers. For each server address a note
 names the client certificate, so that the user's commands connect without configuration:

@@ -3,7 +3,7 @@
 Environment: KEELFS_<NAME>, for example KEELFS_CACHE_SIZE=50GiB. File: TOML, at $KEELFS_CONFIG, else
 ~/.config/keelfs/keelfs.toml, else /etc/keelfs/keelfs.toml; its keys are the names below.
 
-Every command reads them, so this module uses no library: importing pydantic-settings made each one noticeably slower.
+Every command reads them, so this module uses no library: importing pydantic-settings would slow down each command noticeably.
 """
 
 from __future__ import annotations
@@ -118,12 +118,12 @@ class Settings:
         return StoreLimits(timeout_s, rate("upload_limit", self.upload_limit), rate("download_limit", self.download_limit))
 
     def tls_files(self, servers: Iterable[Address | str]) -> ClientTlsFiles | None:
-        """Return the TLS files for the servers at these host:port addresses. Raises ClientError if the settings are
-        inconsistent.
+        """Return the TLS files for the servers at these host:port addresses. Raises ClientError for inconsistent settings.
 
-        Options and environment variables take precedence, then the note of a local server, and then the configuration file.
+        Options and environment variables take precedence. Next come the certificates that a server on this machine has recorded
+        for its user, and last the configuration file.
         """
-        configured = ClientTlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
+        configured = ClientTlsFiles.from_options(self.tls_ca, self.tls_cert, self.tls_key)
         if any(name in _overrides or os.environ.get(_variable(name)) for name in ("tls_ca", "tls_cert", "tls_key")):
             return configured
         return own_certificates.remembered(map(str, servers)) or configured

@@ -1,6 +1,6 @@
 """The options of fstab(5), mount(8) and mount.fuse3(8) that KeelFS ignores, renames or refuses.
 
-An option may be ignored only if that neither grants more access nor gives programs other results than the user expects.
+An option may be ignored only if doing so neither grants more access nor changes the results that programs expect.
 """
 
 from __future__ import annotations

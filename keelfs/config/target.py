@@ -98,7 +98,7 @@ def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
     entries = []
     for mount in mounts(type_prefix="fuse"):
         url = mount.source if mount.fstype == FS_TYPE else None
-        # The latter is a sidecar's mount.
+        # A sidecar's mount has the KeelFS type, but its source is not a URL either.
         lacks_url = mount.fstype == "fuse" or (url is not None and not url.startswith(SCHEME))
         if lacks_url and near is not None and near.is_relative_to(mount.path):
             with contextlib.suppress(OSError):
@@ -119,7 +119,7 @@ def mount_of(path: Path) -> MountTableEntry | None:
 
 
 def _current_source(mount: MountTableEntry, table: list[MountTableEntry]) -> str:
-    """Return the mount's URL with the addresses from its node note. The mount itself is not asked, because it may hang."""
+    """Return the mount's URL with the addresses that the mount last recorded. It is not queried, because it may hang."""
     with contextlib.suppress(ClientError):  # an invalid URL, a damaged note, or no runtime directory
         url = VolumeUrl.parse(mount.source)
         for entry in table:  # only the original of a bind mount has a record
@@ -271,7 +271,7 @@ def _opened_on(mount: MountTableEntry, path: Path) -> Iterator[int]:
         os.close(fd)
 
 
-def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
+def cross_junctions(mount: MountTableEntry, path: Path) -> MountTableEntry:
     """Return an entry for the attached volume that contains `path`, or `mount` if the path crosses no junction.
 
     The path must come from `located`, and need not exist. Raises ClientError.
@@ -324,7 +324,7 @@ def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[Vol
         with _opened_on(mount, path) as fd:
             status = os.fstat(fd)
             ino = int(os.getxattr(f"/proc/self/fd/{fd}", junctions.INODE))
-        inner = entered(mount, path)
+        inner = cross_junctions(mount, path)
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:
@@ -345,7 +345,7 @@ def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
     if path != mount.mountpoint:
         with contextlib.suppress(OSError):  # only for a better message than the server's
             refuse_link(path.parent, lstat_on(mount, path.parent))
-    mount = entered(mount, path)
+    mount = cross_junctions(mount, path)
     return VolumeUrl.parse(mount.source), mount.in_volume(path)
 
 
@@ -371,7 +371,7 @@ def volume_of(target: str) -> VolumeUrl:
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target)
     path = located(target)
-    return VolumeUrl.parse(entered(require_mount(path, "name a keel:// URL", target), path).source)
+    return VolumeUrl.parse(cross_junctions(require_mount(path, "name a keel:// URL", target), path).source)
 
 
 def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:

@@ -126,7 +126,7 @@ class EndMirror(Op):
     former_store: str = ""
 
 
-@operation("mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+@operation("mirror_store", "cluster.mirror.set_store", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class MirrorStore(Op):
     """Set a mirror's own object store, or record how far the data has been copied to it.

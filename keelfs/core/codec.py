@@ -120,7 +120,7 @@ class Trash(NamedTuple):
     days: int
 
 
-class KeptAcl(NamedTuple):
+class AclRecord(NamedTuple):
     """An ACL of a volume, with its reference count."""
 
     volume: int
@@ -128,7 +128,7 @@ class KeptAcl(NamedTuple):
     value: bytes
 
 
-class KeptAccount(NamedTuple):
+class AccountRecord(NamedTuple):
     """The usage and limits of a directory, user or group (accounting.py)."""
 
     parent: int  # directories only: the parent directory
@@ -160,7 +160,7 @@ class LoadRecord(NamedTuple):
     origins: tuple[tuple[int, int], ...]  # an origin's number in the dump and in this cluster
 
 
-class KeptClone(NamedTuple):
+class CloneRecord(NamedTuple):
     """An unfinished clone, which has no name yet (ops/grow_clone.py)."""
 
     volume: int
@@ -445,11 +445,11 @@ def encode_acl(volume: int, uses: int, value: bytes) -> bytes:
     return _ACL.pack(VERSION, volume, uses) + value
 
 
-def decode_acl(value: bytes) -> KeptAcl:
+def decode_acl(value: bytes) -> AclRecord:
     if len(value) <= _ACL.size or value[0] != VERSION:
         raise _corrupt("access control list", value)
     _, volume, uses = _ACL.unpack_from(value)
-    return KeptAcl(volume, uses, value[_ACL.size :])
+    return AclRecord(volume, uses, value[_ACL.size :])
 
 
 def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
@@ -490,12 +490,12 @@ def decode_lock_wait(value: bytes) -> LockWait:
     return LockWait._make(_unpack(_LOCK_WAIT, value, "waiting lock request"))
 
 
-def encode_clone(clone: KeptClone) -> bytes:
+def encode_clone(clone: CloneRecord) -> bytes:
     return _CLONE.pack(VERSION, *clone)
 
 
-def decode_clone(value: bytes) -> KeptClone:
-    return KeptClone._make(_unpack(_CLONE, value, "unfinished clone"))
+def decode_clone(value: bytes) -> CloneRecord:
+    return CloneRecord._make(_unpack(_CLONE, value, "unfinished clone"))
 
 
 def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, moved_ns: int = 0) -> bytes:
@@ -503,7 +503,7 @@ def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, mov
     return _account_pack(VERSION, parent, used, files, dirs, height, moved_ns)
 
 
-def encode_account(account: KeptAccount) -> bytes:
+def encode_account(account: AccountRecord) -> bytes:
     parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns = account
     if limits is None:
         return encode_usage(parent, used, files, dirs, height, moved_ns)
@@ -517,12 +517,12 @@ def parent_of_account(value: bytes) -> int:
     return int.from_bytes(value[1:9])
 
 
-def decode_account(value: bytes) -> KeptAccount:
+def decode_account(value: bytes) -> AccountRecord:
     parent, used, files, dirs, height, moved_ns, limits, since_ns, inherited = account_fields(value)
-    return tuple.__new__(KeptAccount, (parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns))  # faster
+    return tuple.__new__(AccountRecord, (parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns))  # faster
 
 
-#: The fields of a KeptAccount in the order in which they are stored: `height` and `moved_ns` follow `dirs`.
+#: The fields of an AccountRecord in the order in which they are stored: `height` and `moved_ns` follow `dirs`.
 AccountFields = tuple[int, int, int, int, int, int, Limits | None, int, bool]
 
 

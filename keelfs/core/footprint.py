@@ -140,7 +140,7 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
     return dentries
 
 
-def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
+def touched_inodes(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
     """Return the inode numbers of a request's `parents`, `inodes` and `entries`, and the directories among its entries.
 
     Runs are not supported.
@@ -232,7 +232,7 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     elif kind == "setxattr":
         cost += len(message.value)
     elif kind == "setattr" and targets:
-        cost += given_bytes(targets[0], message)
+        cost += transferred_bytes(targets[0], message)
     elif kind == "fallocate":
         cost += message.length
     elif kind == "copy_range" and targets:
@@ -280,7 +280,7 @@ def new_owners(setattr: Any) -> list[int]:
     return [owner for bit, owner in ((_UID, setattr.uid), (_GID, GROUP + setattr.gid)) if setattr.valid & bit]
 
 
-def given_bytes(inode: Inode, setattr: Any) -> int:
+def transferred_bytes(inode: Inode, setattr: Any) -> int:
     """Return the bytes that a SetAttr transfers to the account of another user or group."""
     return 0 if {inode.uid, GROUP + inode.gid}.issuperset(new_owners(setattr)) else bytes_of(inode)
 

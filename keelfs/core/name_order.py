@@ -20,11 +20,11 @@ from keelfs.core.reads import ListingEntry, Page
 from keelfs.core.snapshots.namespace import WithSnapshots, is_list
 
 #: A page of a snapshot's listing ends after skipping this many names that are not in the snapshot.
-PASSED_MAX: Final = 512
+SKIPPED_MAX: Final = 512
 _SLASH: Final = ord("/")
 
 
-def place_of(name: bytes, kind: int) -> bytes:
+def sort_key(name: bytes, kind: int) -> bytes:
     """Return the sort key of an entry. `kind` is st_mode >> 12."""
     return name + b"/" if kind == DIRECTORY_TYPE else name
 
@@ -44,12 +44,12 @@ def page(txn: WithSnapshots, directory: Inode, unlisted: bytes, start: bytes, li
             if len(entries) == limit:
                 break
             entries.append(ListingEntry(name, dentry.cookie, dentry, load_known(txn, dentry.ino) if attrs else None))
-        if len(skipped) == PASSED_MAX:
+        if len(skipped) == SKIPPED_MAX:
             break
     else:
         return Page(directory, entries, True), b""
     if entries:
-        return Page(directory, entries, False), place_of(entries[-1].name, entries[-1].dentry.type) + b"\0"
+        return Page(directory, entries, False), sort_key(entries[-1].name, entries[-1].dentry.type) + b"\0"
     # The caller may not be allowed to see the skipped names, so the cursor reveals only their common prefix and one more byte.
     first, last = skipped[0], skipped[-1]
     return Page(directory, entries, False), next(last[:end] for end in range(1, NAME_MAX + 1) if last[:end] > first)
@@ -78,5 +78,5 @@ def _missed_by_scan(txn: WithSnapshots, ino: int, start: bytes) -> Iterator[tupl
     for end in range(1, len(longest) + 1):
         if (end == len(start) or start[end] <= _SLASH) and (value := txn.get(keys.dentry(ino, name := start[:end]))):
             dentry = codec.decode_dentry(value)
-            if place_of(name, dentry.type) >= start and not is_list(dentry.ino):
+            if sort_key(name, dentry.type) >= start and not is_list(dentry.ino):
                 yield name, dentry

@@ -261,7 +261,7 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
         return _junction_xattr(txn, load(txn, ino), name)
     space = xattrs.SYSTEM if name == xattrs.POLICY else xattrs.require_name(name)
     inode = load(txn, ino)
-    xattrs.require_sight(txn, inode, space, cred)
+    xattrs.require_readable(txn, inode, space, cred)
     if name in acl.NAMES:
         return _acl(txn, inode, name)
     value = txn.get(keys.xattr(ino, name)) if inode.xattr_list else None
@@ -298,7 +298,7 @@ def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
     number = acl_change.number_of(inode, name)
     if not number:
         raise FsError(errno.ENODATA, "the inode has no such ACL")
-    return acl_store.kept(txn, number).value
+    return acl_store.load_record(txn, number).value
 
 
 def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
@@ -425,7 +425,7 @@ def results_kept(txn: ReadTxn, number: int) -> int:
     return sum(1 for _ in islice(txn.scan(keys.results(number)), 10_000))
 
 
-def is_missed(txn: ReadTxn, number: int, acked_seq: int) -> bool:
+def has_client_state(txn: ReadTxn, number: int, acked_seq: int) -> bool:
     """Whether the session holds locks or claims, waits for a lock, or has results that its client may still ask for."""
     unacked = txn.scan(keys.results(number), keys.result(number, acked_seq))
     return any(True for _ in chain(txn.scan(keys.locked_bys(number)), txn.scan(keys.claims(number)), unacked))
@@ -457,7 +457,7 @@ def _skip_damaged(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes,
             yield record
 
 
-def lock_in_the_way(txn: ReadTxn, ino: int, kind: int, request: Lock) -> Lock | None:
+def conflicting_lock(txn: ReadTxn, ino: int, kind: int, request: Lock) -> Lock | None:
     """Return the lowest lock that blocks `request`, as fcntl(F_GETLK) does, or None if the request would be granted."""
     return next(lock_table.load(txn, ino, kind).blockers(request), None)
 

@@ -55,9 +55,8 @@ def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0)
 
     If there were fewer than `limit`, delete the session itself too.
     """
-    result_keys = [
-        key for key, _ in islice(txn.scan(keys.results(number), keys.result(number, after) if after else b""), limit)
-    ]
+    start = keys.result(number, after) if after else b""
+    result_keys = [key for key, _ in islice(txn.scan(keys.results(number), start), limit)]
     for key in result_keys:
         txn.delete(key)
     if len(result_keys) != limit:

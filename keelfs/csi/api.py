@@ -118,7 +118,7 @@ class Api:
     async def get(self, kind: ResourceKind, name: str, namespace: str = "") -> Json | None:
         """Fetch an object; None if it does not exist."""
         if name:
-            with _unless_missing():
+            with _ignoring_not_found():
                 return await self._request("GET", kind.path(namespace, name))
         return None
 
@@ -151,7 +151,7 @@ class Api:
         query = {"labelSelector": labels, "fieldSelector": fields, "resourceVersion": version}
         query |= {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = httpx2.Timeout(_TIMEOUT_S, read=_WATCH_S + _TIMEOUT_S)
-        with _translated():
+        with _as_api_errors():
             async with self._http.stream(
                 "GET", kind.path(namespace), params=_without_empty(query), timeout=timeout
             ) as response:
@@ -184,8 +184,10 @@ class Api:
 
         If the patch has `metadata.resourceVersion`, it fails with 409 if the object has changed.
         """
-        form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
-        return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
+        content_type = f"application/{'strategic-' if strategic else ''}merge-patch+json"
+        return await self._request(
+            "PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, content_type=content_type
+        )
 
     async def delete(
         self, kind: ResourceKind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None
@@ -193,7 +195,7 @@ class Api:
         """Delete an object, if it exists. With `uid`, fail with 409 if the name now belongs to a different object."""
         assert name, "without a name, this would delete all objects of the kind"
         options = {"preconditions": {"uid": uid} if uid else None, "gracePeriodSeconds": grace_s}
-        with _unless_missing():
+        with _ignoring_not_found():
             await self._request("DELETE", kind.path(namespace, name), options)
 
     async def event(self, about: Json, reason: str, message: str, *, warning: bool = False) -> None:
@@ -226,10 +228,10 @@ class Api:
             _log.warning("an event was not recorded", reason=reason, about=subject["name"], why=str(error))
 
     async def _request(
-        self, method: str, path: str, body: Json | None = None, *, query: dict[str, str] | None = None, form: str = ""
+        self, method: str, path: str, body: Json | None = None, *, query: dict[str, str] | None = None, content_type: str = ""
     ) -> Json:
-        headers = {"Content-Type": form} if form else None
-        with _translated():
+        headers = {"Content-Type": content_type} if content_type else None
+        with _as_api_errors():
             response = await self._http.request(method, path, json=body, params=_without_empty(query or {}), headers=headers)
             if not response.is_success:
                 raise _refusal(response)
@@ -239,7 +241,7 @@ class Api:
 
 async def kubelet_pods(url: str, token: str) -> list[Json]:
     """Return the local kubelet's pods. Its certificate is not verified, because most kubelets use a self-signed one."""
-    with _translated():
+    with _as_api_errors():
         async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
             response = await http.get(f"{url}/pods", headers={"Authorization": f"Bearer {token}"})
         if not response.is_success:
@@ -265,7 +267,7 @@ def _refusal(response: httpx2.Response) -> ApiError:
 
 
 @contextlib.contextmanager
-def _translated() -> Iterator[None]:
+def _as_api_errors() -> Iterator[None]:
     try:
         yield
     except (httpx2.HTTPError, httpx2.InvalidURL, ConfigError, ssl.SSLError, json.JSONDecodeError) as error:
@@ -273,7 +275,7 @@ def _translated() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _unless_missing() -> Iterator[None]:
+def _ignoring_not_found() -> Iterator[None]:
     try:
         yield
     except ApiError as error:

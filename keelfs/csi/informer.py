@@ -1,4 +1,4 @@
-"""Follows all objects of a kind with one list and one watch, and keeps only a small extract of each."""
+"""Tracks all objects of a kind with one list and one watch, and caches only a small extract of each."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Informer(Generic[T]):
     ) -> None:
         self.by_uid: dict[str, T] = {}
         self.is_listed = False
-        self.trouble = ""  # why `by_uid` may be out of date
+        self.error = ""  # why `by_uid` may be out of date
         self.changed: Final = asyncio.Event()  # set when one of these three changes
         self._api, self._kind, self._extract = api, kind, extract
         self._labels, self._fields = labels, fields
@@ -58,8 +58,8 @@ class Informer(Generic[T]):
             await asyncio.sleep(backoff.next())
 
     def _set_error(self, reason: str) -> None:
-        if reason != self.trouble:
-            self.trouble = reason
+        if reason != self.error:
+            self.error = reason
             self.changed.set()
 
     async def _list(self) -> str:
@@ -67,7 +67,7 @@ class Informer(Generic[T]):
         async for page in self._api.pages(self._kind, labels=self._labels, fields=self._fields):
             for resource in page.items:
                 self._put(fresh, resource, is_gone=False)
-        self.by_uid, self.is_listed, self.trouble = fresh, True, ""
+        self.by_uid, self.is_listed, self.error = fresh, True, ""
         self.changed.set()
         return page.version
 

@@ -72,8 +72,9 @@ class CsiMountOptions:
         return [*settings, *switches, *(("-o", flags) if flags else ())]
 
     def for_kernel(self, source: str = "keelfs", *, squashed: bool = False) -> kernel_mount.MountOptions:
-        """Return the options for mount(2). If `squashed`, all callers map to one user, and the kernel must not check
-        permissions.
+        """Return the options for mount(2).
+
+        If `squashed` is set, all callers map to one user, and the kernel must not check permissions.
         """
         flags: dict[str, Any] = dict(OPTIONS[word] for word in self.words if word in _FLAGS)
         checks = not squashed and self._settings().get("squash") != "all"

@@ -73,7 +73,7 @@ def require(request: Any, *fields: str) -> None:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the request lacks {', '.join(missing)}")
 
 
-def unsupported(capability: csi.VolumeCapability) -> str:
+def unsupported_reason(capability: csi.VolumeCapability) -> str:
     """Return the reason why a capability is unsupported, or "" if it is supported. Raises CsiError if it is incomplete."""
     if not capability.WhichOneof("access_type") or not capability.access_mode.mode:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "a volume capability needs an access type and an access mode")

@@ -30,7 +30,9 @@ def health(view: ClusterView) -> HealthSummary:
     verdict = judge(view)
     problems = verdict.problems
     if not problems:
-        return HealthSummary(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
+        return HealthSummary(
+            Level.OK.value, f"The cluster is healthy: {_healthy_details(view, verdict.may_lose)}.", "Nothing to do."
+        )
     first = problems[0].text
     advice = sentence(problems[0].advice)
     further = tuple(map(str, problems[1:]))
@@ -66,10 +68,12 @@ def overall(
     return servers._replace(advice="Nothing is urgent. See the hints below.") if has_hints else servers
 
 
-def silence(reason: str) -> HealthSummary:
+def unreachable(reason: str) -> HealthSummary:
     """Return the summary for a cluster in which no node is reachable."""
     advice = "Check that the servers run, and that the dashboard can reach them."
-    return HealthSummary(judge(cluster_view.silence(())).level.value, "No node of the cluster answers.", advice, (reason,))
+    return HealthSummary(
+        judge(cluster_view.unreachable_view(())).level.value, "No node of the cluster answers.", advice, (reason,)
+    )
 
 
 def sentence(text: str) -> str:
@@ -78,7 +82,7 @@ def sentence(text: str) -> str:
     return f"{text}." if re.match(r"\S+ has no grant", text) else f"{text[:1].upper()}{text[1:]}."
 
 
-def _standing(view: ClusterView, may_lose: int) -> str:
+def _healthy_details(view: ClusterView, may_lose: int) -> str:
     if view.others:
         return f"all {len(view.groups)} Raft groups work, and {may_lose} of their nodes may fail"
     if len(view.voters) == 1:

@@ -51,7 +51,7 @@ class Question(Generic[T_co]):
 
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
-    perishes: bool = False  # never serve a stale answer, because it would mislead
+    must_be_fresh: bool = False  # never serve a stale answer, because it would mislead
     reads_tree: bool = False  # it may take minutes
 
 
@@ -123,7 +123,7 @@ class AnswerCache:
         if entry.answer is not None and entry.error is None and self._clock() < entry.stale_from_s:
             return entry.answer
         error = entry.error or ClientError("the cluster or the dashboard is busy", exit_code=ExitCode.UNAVAILABLE)
-        if entry.answer is None or question.perishes:
+        if entry.answer is None or question.must_be_fresh:
             raise ClientError(str(error), exit_code=error.exit_code, errno=error.errno)
         return entry.answer._replace(stale=str(error))
 

@@ -74,7 +74,7 @@ _STATUSES: Final[dict[int, HTTPStatus]] = {
 
 @dataclass(frozen=True, slots=True)
 class DashboardOptions:
-    https: bool = False  # browsers connect with TLS, whose certificate takes the place of `hosts`
+    https: bool = False  # browsers connect with TLS, so the certificate check replaces the check of `hosts`
     hosts: frozenset[str] = frozenset()  # names of this machine besides localhost; its addresses need not be listed
     allow_actions: bool = False
     kubernetes: KubernetesObserver | None = None
@@ -90,7 +90,7 @@ class Dashboard:
         self._answers = AnswerCache(time.monotonic)
         self._templates = rendering.environment()
         self._acting: set[str] = set()  # the names of visitors with an action in progress
-        self._actors = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
+        self._action_threads = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
         routes: list[tuple[str, str, Handler]] = [
             *((page.path, "GET", partial(self._authenticated, partial(self._page, page))) for page in pages.PAGES),
             *((f"/{name}", "GET POST", partial(self._authenticated, partial(self._action, name))) for name in actions.ACTIONS),
@@ -180,12 +180,12 @@ class Dashboard:
             raise ClientError("your last action is still running; try again when it has finished")
 
         def run() -> str:
-            with visit.access.client(patient=True) as client:
+            with visit.access.client(unpooled=True) as client:
                 return action.run(client, visit.query, form)
 
         self._acting.add(visitor)
         try:
-            context["done"] = await asyncio.get_running_loop().run_in_executor(self._actors, run)
+            context["done"] = await asyncio.get_running_loop().run_in_executor(self._action_threads, run)
         except ClientError as error:
             return self._render(request, visit, "action", context | {"error": error}, _status(error))
         finally:
@@ -253,7 +253,7 @@ class Dashboard:
             "menu": pages.menu(visit) if visit is not None else [],
             "offered": actions.offered(visit) if visit is not None else set(),
             "here": request.url.path,
-            "section": page.below or page.path if page is not None else "",
+            "section": page.parent or page.path if page is not None else "",
             "stale": oldest.stale if oldest is not None else "",
             "as_of_s": time.time() - (time.monotonic() - oldest.at_s if oldest is not None else 0),
             "live": False,

@@ -37,7 +37,7 @@ class Clients:
     def close(self) -> None:
         self.is_stopping = True
 
-    def learn(self, members: Sequence[str]) -> None:
+    def prefer_nodes(self, members: Sequence[str]) -> None:
         """Move these nodes to the front of the address list, so that the dashboard survives the loss of its initial nodes."""
         with self._lock:
             before, self.addresses = self.addresses, tuple(dict.fromkeys((*members, *self.addresses)))
@@ -57,8 +57,8 @@ class Clients:
         """The admin addresses of all Raft groups. Each node knows the grants, and refers a call to its volume's group."""
         return tuple(dict.fromkeys((*self.addresses, *(address for group in self.groups for address in group.admin))))
 
-    def patient(self) -> AdminClient:
-        """Return a new, unpooled client with the default timeouts, for an action."""
+    def unpooled(self) -> AdminClient:
+        """Return a new client with the default timeouts, for actions and other long calls."""
         return AdminClient(self._all_addresses(), tls=self.tls, insecure=self._insecure)
 
     @contextlib.contextmanager
@@ -92,7 +92,7 @@ class VisitorAccess:
     address: str  # of the browser
 
     @contextlib.contextmanager
-    def client(self, nodes: Sequence[str] = (), *, patient: bool = False) -> Iterator[AdminClient]:
-        with contextlib.closing(self.clients.patient()) if patient else self.clients.borrowed(nodes) as client:
+    def client(self, nodes: Sequence[str] = (), *, unpooled: bool = False) -> Iterator[AdminClient]:
+        with contextlib.closing(self.clients.unpooled()) if unpooled else self.clients.borrowed(nodes) as client:
             client.metadata = ((ADDRESS_KEY, self.address), (LOGIN_KEY, self.token))
             yield client

@@ -55,7 +55,7 @@ class KubernetesInfo:
 
     def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
         """The claim whose size is this directory's quota. A static volume's size is not a quota."""
-        row = self.survey.claims_by_place.get((volume, _plain(path))) if self.survey and path else None
+        row = self.survey.claims_by_place.get((volume, _path_text(path))) if self.survey and path else None
         return row if row and row.volume and row.volume.mark == row.volume.name != row.volume.handle else None
 
     def mount(self, host: str) -> str:
@@ -82,8 +82,8 @@ class KubernetesInfo:
         return labeled
 
 
-async def known(visit: Visit) -> KubernetesInfo:
-    """Return the Kubernetes information that the visitor may see. Errors are reported in its `unread`, not raised."""
+async def kubernetes_info(visit: Visit) -> KubernetesInfo:
+    """Return the Kubernetes information that the visitor may see. Errors are recorded in `unread`, not raised."""
     if visit.kubernetes is None or not visit.has([Role.OPERATOR]):
         return KubernetesInfo()
     try:
@@ -124,7 +124,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
 
 async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, dict[str, str]]:
     """The survey of Kubernetes, and the sources that could not be read, each with the reason."""
-    unread = {"Kubernetes": observer.trouble} if observer.trouble else {}
+    unread = {"Kubernetes": observer.error} if observer.error else {}
     limits: list[pb.Limit] = []
     try:
         async with asyncio.timeout(_LIMITS_S):
@@ -135,7 +135,7 @@ async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, d
 
 
 def limit_of(limit: pb.Limit) -> Limit:
-    """Convert a nearly full limit, without its figures, so that a survey stays valid while they change."""
+    """Convert a nearly full limit to a `Limit`. The usage is omitted, so that a cached survey stays valid as it changes."""
     lacks_bytes = limit.bytes_max > 0 and limit.bytes_max - limit.bytes <= min(_FREE_BYTES_MIN, limit.bytes_max // 100)
     lacks_inodes = 0 < limit.inodes_max <= limit.inodes
     shares = [
@@ -143,9 +143,9 @@ def limit_of(limit: pb.Limit) -> Limit:
     ]
     unit = "bytes" if lacks_bytes or shares[0] >= shares[1] else "inodes"
     return Limit(
-        limit.volume, _plain(limit.path) if limit.path else None, limit.persistent_volume, unit, lacks_bytes or lacks_inodes
+        limit.volume, _path_text(limit.path) if limit.path else None, limit.persistent_volume, unit, lacks_bytes or lacks_inodes
     )
 
 
-def _plain(path: bytes) -> str:
+def _path_text(path: bytes) -> str:
     return path.strip(b"/").decode(errors="replace")

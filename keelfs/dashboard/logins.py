@@ -90,7 +90,7 @@ class Logins:
     def remove(self, login: Login) -> None:
         self._by_key.pop(login.key, None)
 
-    def offer(self, token: str) -> str:
+    def create_link(self, token: str) -> str:
         """Create a single-use login link for a token, and return the link's code."""
         code = secrets.token_urlsafe()
         self._links[code] = token, self._clock() + LINK_S

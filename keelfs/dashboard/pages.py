@@ -19,7 +19,7 @@ from keelfs.core.access.grant import Role, components
 from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal, is_unreachable
-from keelfs.dashboard.kubernetes import known, kubernetes
+from keelfs.dashboard.kubernetes import kubernetes, kubernetes_info
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2, admin_pb2
 
@@ -42,7 +42,7 @@ _IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NA
 
 
 def _health(view: ClusterView | ClientError) -> advice.HealthSummary:
-    return advice.silence(str(view)) if isinstance(view, ClientError) else advice.health(view)
+    return advice.unreachable(str(view)) if isinstance(view, ClientError) else advice.health(view)
 
 
 async def with_health(page: WebPage, visit: Visit) -> TemplateContext:
@@ -60,7 +60,7 @@ async def overview(visit: Visit) -> TemplateContext:
         visit.attempt(questions.MOUNTS, "", "", "latency", 0, TOP),
         visit.attempt(questions.VOLUMES),
         visit.attempt(questions.TIMELINE),
-        known(visit),
+        kubernetes_info(visit),
     )
     if isinstance(view, ClientError) and is_refusal(view):
         raise view
@@ -86,7 +86,7 @@ async def overview(visit: Visit) -> TemplateContext:
         "slow": slow,
         "volumes": volumes,
         "top": TOP,
-        "known": cluster,
+        "kubernetes": cluster,
         "findings": findings,
         "hints": hints,
         "timeline": timeline,
@@ -145,7 +145,7 @@ async def volume(visit: Visit) -> TemplateContext:
         ends_s = history.samples[0].time_s, history.samples[-1].time_s
         context["bytes_chart"] = drawing.chart([[(sample.time_s, sample.bytes) for sample in history.samples]], 1024, ends_s)
         context["inodes_chart"] = drawing.chart([[(sample.time_s, sample.inodes) for sample in history.samples]], 1000, ends_s)
-    context["known"] = await known(visit)
+    context["kubernetes"] = await kubernetes_info(visit)
     return context | {
         "history": history,
         "quotas": _fullest(volume_quotas) if isinstance(volume_quotas, list) else volume_quotas,
@@ -153,12 +153,12 @@ async def volume(visit: Visit) -> TemplateContext:
 
 
 async def quotas(visit: Visit) -> TemplateContext:
-    context = await _volume_choice(visit) | {"known": await known(visit)}
+    context = await _volume_choice(visit) | {"kubernetes": await kubernetes_info(visit)}
     return context | {"quotas": _fullest(await visit.ask(questions.QUOTAS, context["volume"]) if context["volume"] else [])}
 
 
 async def space(visit: Visit) -> TemplateContext:
-    context = await _volume_choice(visit) | {"known": await known(visit)}
+    context = await _volume_choice(visit) | {"kubernetes": await kubernetes_info(visit)}
     if not (name := context["volume"]):
         return context
     path, tops = visit.path(name), visit.tops(name)
@@ -192,7 +192,7 @@ async def usage(visit: Visit) -> TemplateContext:
             [[(sample.time_s, sample.bytes) for sample in history.samples]], 1024, (first.time_s, last.time_s)
         )
         context |= {"growth": growth, "first": first, "last": last}
-    return context | {"path": path, "found": charts, "live": isinstance(charts, ClientError) and is_unreachable(charts)}
+    return context | {"path": path, "usage": charts, "live": isinstance(charts, ClientError) and is_unreachable(charts)}
 
 
 async def sessions(visit: Visit) -> TemplateContext:
@@ -204,14 +204,26 @@ async def sessions(visit: Visit) -> TemplateContext:
     names, reply = await asyncio.gather(
         visit.volumes(), visit.ask(question, query.text("volume"), query.text("search"), sort, offset, SESSIONS_SHOWN)
     )
-    return {"names": names, "found": reply, "sort": sort, "page": page, "offset": offset, "known": await known(visit)}
+    return {
+        "names": names,
+        "reply": reply,
+        "sort": sort,
+        "page": page,
+        "offset": offset,
+        "kubernetes": await kubernetes_info(visit),
+    }
 
 
 async def session(visit: Visit) -> TemplateContext:
     number = visit.query.number("id")
     if not number or not (reply := await visit.ask(questions.MOUNT, number)).mounts:  # 0 would ask for all sessions
         raise ClientError(f"there is no session {number}; it may have ended", exit_code=ExitCode.NO_VOLUME)
-    return {"title": f"Session {number}", "mount": reply.mounts[0], "window_ms": reply.window_ms, "known": await known(visit)}
+    return {
+        "title": f"Session {number}",
+        "mount": reply.mounts[0],
+        "window_ms": reply.window_ms,
+        "kubernetes": await kubernetes_info(visit),
+    }
 
 
 async def trash(visit: Visit) -> TemplateContext:
@@ -220,7 +232,7 @@ async def trash(visit: Visit) -> TemplateContext:
         return context
     reply = await visit.ask(questions.TRASH, name, visit.query.text("search").encode(), visit.query.numbers("start"))
     days = _settings(_volume(await visit.ask(questions.VOLUMES), name)).get("trash_days", 0)
-    return context | {"found": reply, "days": days, "entries": [(entry, _former_path(entry)) for entry in reply.entries]}
+    return context | {"trash": reply, "days": days, "entries": [(entry, _former_path(entry)) for entry in reply.entries]}
 
 
 async def snapshots(visit: Visit) -> TemplateContext:
@@ -230,7 +242,14 @@ async def snapshots(visit: Visit) -> TemplateContext:
     path, old, new = visit.path(name), visit.query.raw("old"), visit.query.raw("new")
     listing = await visit.ask(questions.SNAPSHOTS, name, path)
     changes = await visit.attempt(questions.DIFFERENCES, name, path, old, new) if old else None
-    return context | {"path": path, "found": listing, "old": old, "new": new, "changes": changes, "most": DIFFERENCES_SHOWN}
+    return context | {
+        "path": path,
+        "listing": listing,
+        "old": old,
+        "new": new,
+        "changes": changes,
+        "changes_max": DIFFERENCES_SHOWN,
+    }
 
 
 async def backups(visit: Visit) -> TemplateContext:
@@ -248,7 +267,7 @@ async def mirrors(visit: Visit) -> TemplateContext:
     status = await visit.ask(questions.MIRROR)
     known_mirrors = [] if status.is_mirror else await visit.ask(questions.MIRRORS)
     rows = [(mirror, next(mirror_health.at_source([mirror]), None)) for mirror in known_mirrors]
-    return {"own": status, "findings": list(mirror_health.at_mirror(status)), "known": rows}
+    return {"own": status, "findings": list(mirror_health.at_mirror(status)), "mirrors": rows}
 
 
 async def changelog(visit: Visit) -> TemplateContext:
@@ -263,7 +282,7 @@ async def changelog(visit: Visit) -> TemplateContext:
 async def _changes(visit: Visit, volume: str) -> TemplateContext:
     path, before = visit.path(volume), visit.query.text("before")
     query = change_search.ChangeQuery(volume, path, visit.query.text("search"), Position.parse(before) if before else None)
-    return {"path": path, "found": await visit.ask(questions.CHANGES, query)}
+    return {"path": path, "results": await visit.ask(questions.CHANGES, query)}
 
 
 class VolumeList(NamedTuple):
@@ -333,7 +352,7 @@ class WebPage(NamedTuple):
     title: str
     gather: Callable[[Visit], Awaitable[TemplateContext]]  # raises ClientError
     roles: tuple[Role, ...]  # the roles that see it in the menu, besides administrators
-    below: str = ""  # for a subpage: the path of its parent in the menu
+    parent: str = ""  # for a subpage: the path of its parent in the menu
 
 
 _OPERATOR, _TENANT = (Role.OPERATOR,), (Role.MOUNT,)
@@ -342,12 +361,12 @@ PAGES: Final = (
     WebPage("/", "Overview", overview, _OPERATOR),
     WebPage("/nodes", "Nodes", nodes, _OPERATOR),
     WebPage("/volumes", "Volumes", volumes, (*_OPERATOR, Role.MIRROR)),
-    WebPage("/volume", "Volume", volume, _OPERATOR, below="/volumes"),
+    WebPage("/volume", "Volume", volume, _OPERATOR, parent="/volumes"),
     WebPage("/space", "Space", space, _TENANT),
     WebPage("/usage", "Usage", usage, _TENANT),
     WebPage("/quotas", "Quotas", quotas, _TENANT),
     WebPage("/sessions", "Sessions", sessions, _OPERATOR),
-    WebPage("/session", "Session", session, _OPERATOR, below="/sessions"),
+    WebPage("/session", "Session", session, _OPERATOR, parent="/sessions"),
     WebPage("/kubernetes", "Kubernetes", kubernetes, _OPERATOR),
     WebPage("/trash", "Trash", trash, ()),
     WebPage("/snapshots", "Snapshots", snapshots, _TENANT),
@@ -359,4 +378,4 @@ PAGES: Final = (
 
 def menu(visit: Visit) -> list[WebPage]:
     available = (page for page in PAGES if page.gather is not kubernetes or visit.kubernetes is not None)
-    return [page for page in available if not page.below and visit.has(page.roles)]
+    return [page for page in available if not page.parent and visit.has(page.roles)]

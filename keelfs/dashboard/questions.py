@@ -63,13 +63,13 @@ def _health(access: VisitorAccess) -> cluster_view.ClusterView:
             raise
 
     try:
-        view = cluster_view.look_at_groups(access.clients.addresses, connect, access.clients.groups)
+        view = cluster_view.query_all_groups(access.clients.addresses, connect, access.clients.groups)
     except ClientError:
         if refusals:  # the original error has no errno, so the cluster would count as unreachable
             raise refusals[0] from None
         raise
     if len(view.nodes) > 1:
-        access.clients.learn(view.leader_first)
+        access.clients.prefer_nodes(view.leader_first)
     return view
 
 
@@ -109,7 +109,7 @@ def _changes(client: AdminClient, query: change_search.ChangeQuery) -> change_se
     return change_search.search(client, query, time.monotonic)
 
 
-HEALTH: Final = Question(_health, perishes=True)
+HEALTH: Final = Question(_health, must_be_fresh=True)
 GRANTS: Final = _of_cluster(_grants)
 ACTIVITY: Final = _of_groups(AdminClient.overview, Leaders.overview, scans=True)
 VOLUMES: Final = _of_groups(AdminClient.volumes, Leaders.volumes)
@@ -123,7 +123,7 @@ MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mounts, _mounts,
 VOLUME_MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
 SPACE: Final = _of_cluster(_space, scans=True)
-USAGE: Final = Question(usage.scan_usage, perishes=True, reads_tree=True)
+USAGE: Final = Question(usage.scan_usage, must_be_fresh=True, reads_tree=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
 SNAPSHOTS: Final = _of_cluster(snapshots.list_snapshots, scans=True)
 DIFFERENCES: Final = _of_cluster(snapshots.diff_snapshots, scans=True)

@@ -25,7 +25,7 @@ class UsageCharts(NamedTuple):
 def scan_usage(access: VisitorAccess, volume: str, path: bytes) -> UsageCharts:
     """Compute a tree's usage by owner and by age, which may take minutes. Raises ClientError."""
     cells, skipped = list[scan_pb2.UsageCell](), 0
-    with access.client(patient=True) as client:
+    with access.client(unpooled=True) as client:
         for piece in client.scan(scan_pb2.ScanRequest(volume=volume, path=path, usage=scan_pb2.GROUPING_USER)):
             if access.clients.is_stopping:  # this thread would keep the process from exiting
                 raise ClientError("the dashboard is stopping")

@@ -37,13 +37,13 @@ class FormFields:
 
     def __init__(self, encoded: bytes) -> None:
         pairs = parse_qsl(encoded.decode("latin-1"), encoding="latin-1")
-        self.given: Final = {name: value.encode("latin-1") for name, value in pairs if name.isascii()}
+        self.by_name: Final = {name: value.encode("latin-1") for name, value in pairs if name.isascii()}
 
     def raw(self, name: str) -> bytes:
-        return self.given.get(name, b"")[:_PATH_MAX]
+        return self.by_name.get(name, b"")[:_PATH_MAX]
 
     def text(self, name: str, max_length: int = _TEXT_MAX) -> str:
-        return self.given.get(name, b"").decode("utf-8", "replace").strip()[:max_length]
+        return self.by_name.get(name, b"").decode("utf-8", "replace").strip()[:max_length]
 
     def numbers(self, name: str) -> tuple[int, ...]:
         """Parse a field of numbers that are separated by dots. Raises ClientError."""
@@ -103,9 +103,9 @@ class Visit:
         """Whether the visitor is an administrator, or has one of these roles."""
         return any(grant.role is Role.ADMIN or grant.role in roles for grant in self.login.grants)
 
-    def again(self, page_path: str, /, **changed: object) -> str:
+    def url_with(self, page_path: str, /, **changed: object) -> str:
         """Build a link with this request's parameters, overridden by `changed`."""
-        return url(page_path, **(self.query.given | changed))
+        return url(page_path, **(self.query.by_name | changed))
 
     async def volumes(self) -> list[str]:
         """Return the names of the volumes that the visitor can select. Operators and mirrors get the largest first.

@@ -53,7 +53,7 @@ class UnnamedFile:
     async def _protect(self, client: Client) -> None:
         paths = PathResolver(client)
         place = await paths.place(self.path)
-        old = await names.found(paths, self.path) if self.replace else None
+        old = await names.find_or_none(paths, self.path) if self.replace else None
         origins = self.origins
         if old is not None and place.attr is not None and old.ino != place.attr.ino:
             # A symbolic link is being replaced. The link's creator chose its target, so the target's permissions may restrict

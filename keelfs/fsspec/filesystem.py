@@ -298,7 +298,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any) -> IO[bytes]:
         if mode == "rb":
             reader = runner().call(partial(self._open_reader, path))
-            # How `blockcache::` opens.
+            # These are the options with which `blockcache::` opens a file.
             if options.get("cache_type") == "none" and ("size" in options or _BLOCKCACHE_OMITS_SIZE):
                 return BlockReader(reader, options.get("block_size"), options.get("size"))
             return reader
@@ -306,7 +306,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             file = layered(RawFile(runner().call(partial(self.open_async, path, mode)), mode), mode, -1, None, None, None)
             runner().track(file, id(self._volumes))
         elif mode in ("wb", "xb"):
-            file = DeferredWriter(runner().call(partial(self._draft, path, replace=mode == "wb")))
+            file = DeferredWriter(runner().call(partial(self._open_unnamed, path, replace=mode == "wb")))
         else:
             raise ValueError(f"a transaction can only write whole files; open {path} with the mode 'wb' or 'xb', not {mode!r}")
         vars(file).update(fs=self, path=path)
@@ -318,7 +318,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     # writing whole files
 
-    async def _draft(self, path: str, *origins: Origin, replace: bool) -> UnnamedFile:
+    async def _open_unnamed(self, path: str, *origins: Origin, replace: bool) -> UnnamedFile:
         async with self._at(path, changes=True) as (volume, inner):
             with contextlib.suppress(FileNotFoundError):
                 old = (await volume.stat(inner)).st_mode
@@ -398,7 +398,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         """Yield a file that appears atomically, when the `with` block exits or when the transaction commits."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"the mode must be 'create' or 'overwrite', not {mode!r}")
-        draft = await self._draft(path, *origins, replace=mode == "overwrite")
+        draft = await self._open_unnamed(path, *origins, replace=mode == "overwrite")
         try:
             yield draft.file
             await draft.file.fsync()
@@ -439,7 +439,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await self._copy_directory(path1, path2)
             return
         with contextlib.suppress(FileNotFoundError):
-            if (await self._info(path2))["etag"] == info["etag"]:  # or a move would remove the only copy
+            if (await self._info(path2))["etag"] == info["etag"]:  # otherwise a move would remove the only copy
                 raise shutil.SameFileError(f"{path1} and {path2} are the same file")
         origin = await self._origin(path1, path2)
         async with await self.open_async(path1) as source, self._writing(path2, "overwrite", transaction, origin) as file:

@@ -20,12 +20,12 @@ from fsspec.utils import glob_translate, other_paths, stringify_path
 
 
 class GlobSource(NamedTuple):
-    """The file system operations that glob expansion needs. `find` is fsspec's, and `plain` normalizes a caller's paths."""
+    """The file system operations that glob expansion needs. `find` is fsspec's, and `normalize` normalizes a caller's paths."""
 
     lexists: Callable[[str], Awaitable[bool]]
     isdir: Callable[[str], Awaitable[bool]]
     find: Callable[..., Awaitable[Any]]
-    plain: Callable[[Any], Any]
+    normalize: Callable[[Any], Any]
 
 
 def _local_path(path: Any) -> Any:
@@ -96,15 +96,15 @@ async def pairs(
     source_paths = [stringify_path(path) for path in ([source] if is_single else source)]
     if (not is_single and isinstance(target, list)) or not any(map(has_magic, source_paths)):
         return source, target
-    sources = await expand(origin, origin.plain(source_paths), recursive, maxdepth)
+    sources = await expand(origin, origin.normalize(source_paths), recursive, maxdepth)
     if not is_single:
-        return sources, other_paths(sources, place.plain(target), flatten=True)
+        return sources, other_paths(sources, place.normalize(target), flatten=True)
     if not recursive or maxdepth is not None:
         sources = [path for path in sources if not await origin.isdir(path)]
-    if (await split(origin, origin.plain(source_paths[0])))[1]:
+    if (await split(origin, origin.normalize(source_paths[0])))[1]:
         keeps_name = len(sources) == 1
     elif source_paths[0].endswith("/") or isinstance(target, list):
         keeps_name = False
     else:
-        keeps_name = stringify_path(target).endswith("/") or await place.isdir(place.plain(target))
-    return sources, other_paths(sources, place.plain(target), exists=keeps_name) if sources else []
+        keeps_name = stringify_path(target).endswith("/") or await place.isdir(place.normalize(target))
+    return sources, other_paths(sources, place.normalize(target), exists=keeps_name) if sources else []

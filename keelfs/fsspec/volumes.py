@@ -75,7 +75,7 @@ class Volumes:
                 await asyncio.shield(self._lookups[key])
                 self._checked_dirs.put(directory, True)
             else:
-                # These concern another call's path.
+                # Another call started this lookup, so these errors concern its path and not ours.
                 with contextlib.suppress(ValueError, PermissionError, FileNotFoundError):
                     await asyncio.shield(lookup)
         return top

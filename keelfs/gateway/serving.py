@@ -61,15 +61,15 @@ class _Connection(H11Protocol):
         super().connection_made(transport)
         self.conn = self._parser = _Parser(h11.SERVER, HEADERS_MAX)
         self.app_state = {"transport": transport, "want_body": self._want_body}
-        self.waiting = self.loop.call_later(SILENCE_S, self._abort_if_idle)
-        self._unread, self._stopping = Alarm(transport.abort), Alarm(transport.abort)
+        self.idle_timer = self.loop.call_later(SILENCE_S, self._abort_if_idle)
+        self._write_timeout, self._stop_timeout = Alarm(transport.abort), Alarm(transport.abort)
         if len(self.connections) > CONNECTIONS_MAX:
             # Close the connection that has been idle longest. A request without a key is answered at once, so its connection
             # counts as idle.
             idle = (
                 connection for connection in self.connections if isinstance(connection, _Connection) and connection.is_idle()
             )
-            min(idle, key=lambda connection: connection.waiting.when(), default=self).transport.abort()
+            min(idle, key=lambda connection: connection.idle_timer.when(), default=self).transport.abort()
 
     def _want_body(self) -> None:
         if self._parser.is_holding and not self.transport.is_closing():
@@ -89,26 +89,26 @@ class _Connection(H11Protocol):
             self.transport.abort()
 
     def on_response_complete(self) -> None:
-        self.waiting.cancel()
-        self.waiting = self.loop.call_later(SILENCE_S, self._abort_if_idle)
+        self.idle_timer.cancel()
+        self.idle_timer = self.loop.call_later(SILENCE_S, self._abort_if_idle)
         super().on_response_complete()
 
     def pause_writing(self) -> None:
-        self._unread.set(SILENCE_S)
+        self._write_timeout.set(SILENCE_S)
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        self._unread.cancel()
+        self._write_timeout.cancel()
         super().resume_writing()
 
     def shutdown(self) -> None:
-        self._stopping.set(STOP_S)
+        self._stop_timeout.set(STOP_S)
         super().shutdown()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.waiting.cancel()
-        self._unread.close()
-        self._stopping.close()
+        self.idle_timer.cancel()
+        self._write_timeout.close()
+        self._stop_timeout.close()
         super().connection_lost(exc)
 
 
@@ -184,7 +184,7 @@ def configure(
     app: ASGIApp, cert: Path | None, key: Path | None, observing: Callable[[ASGIApp], ASGIApp] = lambda app: app
 ) -> uvicorn.Config:
     """Configure uvicorn, for HTTPS if given a certificate. `observing` also sees refused requests. Raises ClientError."""
-    descriptor_limit.raised(CONNECTIONS_MAX)
+    descriptor_limit.raise_limit(CONNECTIONS_MAX)
     config = http_config(observing(_guarded(app)), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)
     return config

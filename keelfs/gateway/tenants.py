@@ -55,7 +55,7 @@ class KeyTenant(Generic[State]):
         self._stack = contextlib.AsyncExitStack()
         self._connecting = asyncio.Lock()
         self._requests = 0
-        self._cut_off_s = 0.0
+        self._disconnected_s = 0.0
         self._is_closed = False
 
     @property
@@ -105,8 +105,8 @@ class KeyTenant(Generic[State]):
         if self._connection is not None:
             tree, state = self._connection
             state.expire(now_s)
-            self._cut_off_s = 0.0 if tree.is_connected else self._cut_off_s + POLL_S
-        return self._cut_off_s > CUT_OFF_S
+            self._disconnected_s = 0.0 if tree.is_connected else self._disconnected_s + POLL_S
+        return self._disconnected_s > CUT_OFF_S
 
     async def close(self) -> None:
         """Close the connection permanently. Requests in progress fail."""
@@ -161,8 +161,9 @@ class Tenants(Generic[State]):
             self._apply_keys(before)
 
     def _apply_keys(self, keys: dict[str, AccessKey]) -> None:
-        """Add and remove tenants to match these keys. If only a key's secret has changed, its connection and
-        uploads are kept.
+        """Add and remove tenants to match these keys.
+
+        If only a key's secret has changed, its connection and uploads are kept.
         """
         for name, tenant in list(self._tenants.items()):
             if name in keys and dataclasses.replace(tenant.key, secret=keys[name].secret) == keys[name]:

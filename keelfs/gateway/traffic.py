@@ -53,10 +53,10 @@ def _body_length(scope: Scope, start: Message) -> int | None:
 
 
 class Traffic:
-    """Counts requests, and passes each finished request to `ended`. Use it only on the event loop."""
+    """Counts requests, and passes each finished request to `on_finished`. Use it only on the event loop."""
 
-    def __init__(self, ended: Callable[[Exchange], None] | None = None) -> None:
-        self._ended = ended
+    def __init__(self, on_finished: Callable[[Exchange], None] | None = None) -> None:
+        self._on_finished = on_finished
         self.requests: Counter[tuple[str, str]] = Counter()  # by operation and status
         self.durations: defaultdict[str, Durations] = defaultdict(Durations)  # by operation
         self.active = self.incomplete = self.received_bytes = self.sent_bytes = 0
@@ -105,5 +105,5 @@ class Traffic:
         self.incomplete += not exchange.is_complete
         self.requests[exchange.notes.operation, str(exchange.status)] += 1
         self.durations[exchange.notes.operation].observe(exchange.seconds)
-        if self._ended is not None:
-            self._ended(exchange)
+        if self._on_finished is not None:
+            self._on_finished(exchange)

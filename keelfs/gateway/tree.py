@@ -51,7 +51,7 @@ Condition = Callable[[Attr | None], Awaitable[None]]
 
 _log = get_logger(__name__)
 
-STAGED_S: Final = 60  # an older temporary name of `link_over` is the leftover of a crash
+STAGED_S: Final = 60  # a temporary name of `link_over` that is older than this was left by a crash
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 #: The types of entries that a gateway shows.
@@ -198,7 +198,7 @@ class Tree:
     async def is_empty(self, directory: Attr) -> bool:
         return await self.first(directory, await self.names(directory), b"") is None
 
-    async def listed(self, directory: Attr, item: DirItem) -> Attr | None:
+    async def attr_of_entry(self, directory: Attr, item: DirItem) -> Attr | None:
         """Return the attributes of a listed entry, with a lookup if the listing lacks them."""
         await self._paths.require(directory, os.X_OK)
         return item.attr or await self.child(directory, item.name)
@@ -217,7 +217,7 @@ class Tree:
         attrs: dict[bytes, Attr | None] = dict.fromkeys([item.name for item in items])
 
         async def describe(item: DirItem) -> None:
-            attrs[item.name] = await self.listed(directory, item)
+            attrs[item.name] = await self.attr_of_entry(directory, item)
 
         await for_each(items, describe, _LOOKUPS)
         return {name: attr for name, attr in attrs.items() if attr is not None}
@@ -272,7 +272,7 @@ class Tree:
         if losses:
             _log.warning("a directory is removed with its protection", path=b"/".join(names).decode(), had=names_of(losses))
 
-    async def require_plain(self, parent: Attr, name: bytes, directory: Attr) -> None:
+    async def require_unprotected(self, parent: Attr, name: bytes, directory: Attr) -> None:
         """Raise EPERM if a directory was deliberately given its own protection."""
         if losses := await self.protector.deliberate_protection(parent, directory):
             raise FsError(errno.EPERM, f"{name.decode()} would lose its protection ({names_of(losses)}); remove it on a mount")
@@ -291,7 +291,7 @@ class Tree:
         flags = 0 if replace else RENAME_NOREPLACE
         await self._files.names.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
 
-    async def unnamed(self, directory: Attr) -> GatewayFile:
+    async def create_unnamed(self, directory: Attr) -> GatewayFile:
         """Create an unnamed file, with the group and the ACL that it inherits from this directory."""
         attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, UMASK, os.O_RDWR, self._caller)
         return GatewayFile(self._files, self._caller, attr, opened.fh)
@@ -358,7 +358,7 @@ class Tree:
             async with self._files.using(parent.ino) as (home, ino):
                 lookup = pb.Lookup(parent=ino, name=name, cred=cred_of(self._caller))
                 attr = parse((await home.meta.read(pb.Request(lookup=lookup))).attr)
-            self._files.recall(attr.ino, home.meta.url.volume)
+            self._files.register_inode(attr.ino, home.meta.url.volume)
             return attr
         return None
 

@@ -99,7 +99,7 @@ class _Scrape(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._opening.made(self._transport)
+        self._opening.register(self._transport)
 
     def data_received(self, data: bytes) -> None:
         self._request += data
@@ -130,4 +130,4 @@ class _Scrape(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._answering.cancel()
-        self._opening.gone()
+        self._opening.unregister()

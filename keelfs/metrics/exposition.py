@@ -45,7 +45,7 @@ class _Part:
 async def text_of(groups: Sequence[MetricGroup[Source, Any]], source: Source) -> bytes:
     pieces = []
     for group in groups:
-        facts = group.look(source)
+        facts = group.collect(source)
         if inspect.isawaitable(facts):
             facts = await facts
         async for metric in paced(group.metrics if facts is not None else ()):

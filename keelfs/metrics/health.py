@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import HealthVerdict, judge
-from keelfs.admin.node.problems import OF_NODES, Level, ProblemKind
+from keelfs.admin.node.problems import NODE_NOTES, Level, ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, in_daemon_thread
@@ -30,7 +30,7 @@ _log = get_logger(__name__)
 
 INTERVAL_S: Final = 5.0
 #: The kinds of findings whose subject becomes a label. Other subjects may be clients, whose names the metrics must not show.
-_WITH_SUBJECT: Final = (*OF_NODES, ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_FAILING)
+_WITH_SUBJECT: Final = (*NODE_NOTES, ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_FAILING)
 
 
 def _findings(verdict: HealthVerdict) -> dict[tuple[str, str], int]:
@@ -58,8 +58,8 @@ METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
 
 def _check_health(config: ServerConfig, own_address: str) -> HealthVerdict:
     """Ask the nodes, and judge this node's Raft group. The first group's verdict also covers the cluster as a whole."""
-    tls = ClientTlsFiles.given(str(config.tls.ca), str(config.tls.cert), str(config.tls.key)) if config.tls else None
-    fetch_view = cluster_view.look_at_groups if config.group == FIRST else cluster_view.look
+    tls = ClientTlsFiles.from_options(str(config.tls.ca), str(config.tls.cert), str(config.tls.key)) if config.tls else None
+    fetch_view = cluster_view.query_all_groups if config.group == FIRST else cluster_view.query_group
 
     def connect(address: str) -> contextlib.closing[AdminClient]:
         return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=tls, insecure=config.insecure))
@@ -86,7 +86,7 @@ async def watching(server: Server) -> AsyncIterator[MetricGroup[Server, HealthVe
                 verdict = await in_daemon_thread(partial(_check_health, server.config, address))
             except Exception as error:  # never keep exporting a stale verdict
                 _log.warning("the health of the cluster cannot be judged", why=str(error))
-                verdict = judge(cluster_view.silence([address]))
+                verdict = judge(cluster_view.unreachable_view([address]))
             await asyncio.sleep(INTERVAL_S)
 
     tasks = BackgroundTasks()

@@ -222,7 +222,7 @@ def _backups(server: Server) -> admin_pb2.BackupStatus | None:
 
 def _known_mirrors(state: ElectedState) -> list[changelog_pb2.KnownMirror]:
     try:
-        return list(state.followed_by.described()) if isinstance(state, LeaderState) else []
+        return list(state.followed_by.statuses()) if isinstance(state, LeaderState) else []
     except CorruptState:
         return []
 
@@ -245,7 +245,7 @@ async def _of_snapshots(txn: ReadTxn, state: ElectedState, volume: int) -> dict[
     now_ns = state.writes.now_ns
     since_ns = min([schedule.since_ns for schedule in state.overdue_schedules.get(volume, {}).values()], default=now_ns)
     figures: dict[str, float] = {
-        "kept": (await snapshot_space.kept(txn, volume)).bytes,
+        "kept": (await snapshot_space.retained_usage(txn, volume)).bytes,
         "deleting": sum([1 async for _ in paced(Paged(txn).scan(keys.deleted_snapshots(volume)))]),
         "overdue": (now_ns - since_ns) / 1e9,
     }

@@ -41,11 +41,11 @@ class Metric(Generic[Facts]):
 class MetricGroup(Generic[Source, Facts]):
     """Metrics that are read from the same facts.
 
-    `look` collects the facts once per scrape. If it returns None, the metrics are absent. Other tasks may run between two
+    `collect` collects the facts once per scrape. If it returns None, the metrics are absent. Other tasks may run between two
     metrics.
     """
 
-    look: Callable[[Source], Facts | Awaitable[Facts | None] | None]
+    collect: Callable[[Source], Facts | Awaitable[Facts | None] | None]
     metrics: Sequence[Metric[Facts]]
 
 

@@ -85,7 +85,7 @@ class _Exporter(OTLPSpanExporter):
         finally:
             had_failed, self._has_failed = self._has_failed, result is SpanExportResult.FAILURE
             if self._has_failed and not had_failed:
-                _log.warning("the collector takes no traces, so they are dropped; check OTEL_EXPORTER_OTLP_ENDPOINT")
+                _log.warning("the collector does not accept traces, so they are dropped; check OTEL_EXPORTER_OTLP_ENDPOINT")
         return result
 
 

@@ -59,7 +59,8 @@ _CRC_BYTES: Final = 4
 _METHODS: Final = (Compression.NONE, Compression.LZ4, Compression.ZSTD)  # by the two lowest flags
 _ENCRYPTED: Final = 4
 _FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
-#: After a segment that does not shrink, this many are stored without trying. Model weights and media rarely shrink.
+#: After a segment that does not shrink, this many are stored without trying to compress them. Model weights and media rarely
+#: shrink.
 _SKIPPED: Final = 7
 #: The size of the caches of the length functions. Even a small read calls several of them.
 _SIZES_MAX: Final = 64

@@ -64,7 +64,7 @@ class Cipher:
         self._aead.encrypt_into(number.to_bytes(_NONCE_BYTES, "little"), data, self._context, target)
 
     def decrypt_into(self, number: int, data: memoryview, target: memoryview) -> bool:
-        """Like `decrypt`, without the interpreter lock. After False, `target` must not be used."""
+        """Like `decrypt`, without the interpreter lock. Returns False if authentication fails; `target` is then invalid."""
         try:
             self._aead.decrypt_into(number.to_bytes(_NONCE_BYTES, "little"), data, self._context, target)
         except self._invalid:

@@ -9,7 +9,7 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
 from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStore
-from keelfs.objects.tiered_store import holds
+from keelfs.objects.tiered_store import has_block
 
 
 class CopyOutcome(enum.Enum):
@@ -28,7 +28,7 @@ def copy_block(
     With `deep`, an existing copy is read and verified, and replaced if it is damaged.
     """
     try:
-        if holds(target, key, block_id.size) and (not deep or _is_intact(target, key, block_id, pace)):
+        if has_block(target, key, block_id.size) and (not deep or _is_intact(target, key, block_id, pace)):
             return CopyOutcome.THERE
     except ObjectArchived:
         return CopyOutcome.ARCHIVED

@@ -62,7 +62,7 @@ class SliceSet:
             union._pages[number] = bytearray(bits.to_bytes(1 << _PAGE_BITS - 3))
         return union
 
-    def firsts(self) -> list[int]:
+    def page_starts(self) -> list[int]:
         """Return the first number of each allocated page."""
         return [page << _PAGE_BITS for page in self._pages]
 
@@ -80,7 +80,7 @@ def is_kept(slice_id: int, kept_below: int) -> bool:
     return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
 
 
-class Needed(NamedTuple):
+class NeededSlices(NamedTuple):
     """The slices that the metadata refers to, at one moment."""
 
     used: SliceSet
@@ -90,7 +90,7 @@ class Needed(NamedTuple):
     origin: int = 0  # if not 0, `kind` classifies the objects of this adopted origin, which gets no new slices
     kept_below: int = 0  # see `is_kept`
 
-    def joined(self, other: Needed) -> Needed:
+    def joined(self, other: NeededSlices) -> NeededSlices:
         """Return the union of the slices that two Raft groups need."""
         allocated: list[tuple[int, int]] = []
         for first, last in sorted([*self.allocated, *other.allocated]):
@@ -98,7 +98,7 @@ class Needed(NamedTuple):
                 first, last = allocated[-1][0], max(last, allocated.pop()[1])
             allocated.append((first, last))
         next_slice, kept_below = max(self.next_slice, other.next_slice), max(self.kept_below, other.kept_below)
-        return Needed(
+        return NeededSlices(
             self.used | other.used,
             self.pending_deletions | other.pending_deletions,
             allocated,
@@ -123,7 +123,7 @@ class ObjectCount(NamedTuple):
     bytes: int = 0
 
 
-class Leaked(Protocol):
+class LeakedObjects(Protocol):
     """A collection of leaked objects: a list, or a file-backed equivalent."""
 
     def append(self, info: ObjectInfo, /) -> None: ...
@@ -137,11 +137,11 @@ class GarbageReport(NamedTuple):
     """The objects in the store by kind, the leaked ones, and the names of some unknown ones."""
 
     counts: dict[ObjectKind, ObjectCount]
-    leaked: Leaked
+    leaked: LeakedObjects
     unknown: list[str]
 
 
-def joined(findings: Sequence[GarbageReport]) -> GarbageReport:
+def merge_reports(findings: Sequence[GarbageReport]) -> GarbageReport:
     """Merge the counts and unknown names of several reports. The lists of leaked objects are dropped."""
     counts = {
         kind: ObjectCount(*map(sum, zip(*[report.counts[kind] for report in findings], strict=True))) for kind in ObjectKind
@@ -149,7 +149,7 @@ def joined(findings: Sequence[GarbageReport]) -> GarbageReport:
     return GarbageReport(counts, [], [name for report in findings for name in report.unknown][:UNKNOWN_SHOWN])
 
 
-class Keys(NamedTuple):
+class KeyRange(NamedTuple):
     """The range of keys with `after` < key <= `last`. An empty bound means no limit."""
 
     after: str = ""
@@ -175,18 +175,20 @@ def slice_of(volume: str, key: str) -> int | None:
     return slice_id
 
 
-def split_keys(volume: str, needed: Needed, parts: int) -> list[Keys]:
+def split_keys(volume: str, needed: NeededSlices, parts: int) -> list[KeyRange]:
     """Split a volume's keys into at most `parts` ranges.
 
     Each range gets about the same number of used folders, where a folder holds a million slice numbers.
     """
-    page_starts = [first & (1 << ORIGIN_SHIFT) - 1 for first in needed.used.firsts() if first >> ORIGIN_SHIFT == needed.origin]
+    page_starts = [
+        first & (1 << ORIGIN_SHIFT) - 1 for first in needed.used.page_starts() if first >> ORIGIN_SHIFT == needed.origin
+    ]
     names = sorted({object_key(volume, first, 0, 0).rsplit("/", 2)[0] + "/" for first in page_starts})
     step = max(-(-len(names) // parts), 1)
-    return list(starmap(Keys, pairwise(["", *names[step::step], ""])))
+    return list(starmap(KeyRange, pairwise(["", *names[step::step], ""])))
 
 
-def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, part: Keys) -> Iterator[Tally]:
+def survey(store: ObjectStore, volume: str, needed: NeededSlices, before_s: float, part: KeyRange) -> Iterator[Tally]:
     """Classify the objects in a range. Unneeded objects written after `before_s` count as young. Raises ObjectStoreError."""
     objects, sizes = dict.fromkeys(ObjectKind, 0), dict.fromkeys(ObjectKind, 0)
     unknown_count = 0
@@ -201,7 +203,7 @@ def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, par
     yield from [(kind.value, objects[kind], sizes[kind], "", 0.0) for kind in ObjectKind]
 
 
-def sum_tallies(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
+def sum_tallies(tallies: Iterable[Tally], leaked: LeakedObjects) -> GarbageReport:
     """Combine the tallies of all ranges into a report. Leaked objects are appended to `leaked`, which must start empty."""
     counts, unknown = dict.fromkeys(ObjectKind, ObjectCount()), list[str]()
     for name, objects, size, key, modified_s in tallies:
@@ -214,7 +216,7 @@ def sum_tallies(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
     return GarbageReport(counts, leaked, unknown[:UNKNOWN_SHOWN])
 
 
-def _classify(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, ObjectKind]]:
+def _classify(store: ObjectStore, volume: str, needed: NeededSlices, part: KeyRange) -> Iterator[tuple[ObjectInfo, ObjectKind]]:
     shared = sharing.last_shared(store, volume)
     if part.after and isinstance(store, Seekable):
         listing = store.list_after(f"{volume}/", part.after)
@@ -231,7 +233,7 @@ def _classify(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> It
 
 
 def remove(
-    store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Callable[[], Needed]
+    store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Callable[[], NeededSlices]
 ) -> Iterator[ObjectCount]:
     """Remove leaked objects in batches, and yield the running total. Raises ObjectStoreError.
 
@@ -247,7 +249,7 @@ def remove(
         yield removed
 
 
-def _is_leaked(volume: str, key: str, needed: Needed, shared: int) -> bool:
+def _is_leaked(volume: str, key: str, needed: NeededSlices, shared: int) -> bool:
     slice_id = slice_of(volume, key)
     if slice_id is None:  # the leftover of an interrupted upload
         return True

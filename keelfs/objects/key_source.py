@@ -69,9 +69,9 @@ class KeySource:
     def read(self) -> list[bytes]:
         """Read at least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
         if self.file:
-            text = self._of_file()
+            text = self._read_file()
         elif self.command:
-            text = self._of_command()
+            text = self._run_command()
         else:
             text = self.text
         if self.is_variable:
@@ -91,7 +91,7 @@ class KeySource:
             raise KeyUnusable(f"{self} holds no key; create one with `keelfs volume key create`")
         return keys
 
-    def _of_file(self) -> bytes:
+    def _read_file(self) -> bytes:
         try:
             with open(self.file, "rb") as file:
                 if os.fstat(file.fileno()).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
@@ -105,7 +105,7 @@ class KeySource:
                 ) from None
             raise KeyUnusable(f"cannot read the key file {self}: {error.strerror}") from error
 
-    def _of_command(self) -> bytes:
+    def _run_command(self) -> bytes:
         """Run the key command, and return its output. Its own messages go to this process's standard error."""
         try:
             process = subprocess.run(

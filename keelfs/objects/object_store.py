@@ -25,12 +25,12 @@ Keys = tuple[tuple[str, str], ...]
 KEYS_VARIABLE: Final = "KEELFS_STORE_KEYS_FILE"
 #: Directories that are searched for such a file for each bucket, named BUCKET.env.
 KEYS_FOLDERS: Final = ("~/.config/keelfs/buckets", "/etc/keelfs/buckets")
-#: True within `once`.
+#: True within `without_retries`.
 caller_retries: Final = ContextVar("caller_retries", default=False)
 
 
 class ObjectStoreError(ClientError):
-    """A call to the store failed. `transient`: a later retry may succeed (time-outs, 5xx, refused connections)."""
+    """A call to the store failed. It is `transient` if a retry may succeed, as after a timeout or a 5xx status."""
 
     def __init__(self, message: str, *, transient: bool, exit_code: int = ExitCode.FAILURE) -> None:
         super().__init__(message, exit_code=exit_code)
@@ -61,11 +61,11 @@ class ObjectArchived(ObjectStoreError):
 
 
 class ObjectExists(ObjectStoreError):
-    """A store that cannot overwrite objects already has this key, with different contents. `found` holds those contents."""
+    """A store that cannot overwrite objects already has this key, with different data, which is in `contents`."""
 
-    def __init__(self, key: str, found: Buffer) -> None:
+    def __init__(self, key: str, contents: Buffer) -> None:
         super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
-        self.found = found
+        self.contents = contents
 
 
 class ObjectDenied(ObjectStoreError):
@@ -196,10 +196,10 @@ class InPlaceReads(Protocol):
     trailer.
     """
 
-    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
+    def read_in_place(self, key: str, start: int, length: int, *, query_store: bool) -> Buffer | None:
         """Read a range of a block's payload through its reference. Returns None if the object is not a reference.
 
-        Without `look`, the store is not queried to find that out, so only references that are already known are followed.
+        Without `query_store`, only references that are already known are followed.
         """
 
 
@@ -235,7 +235,7 @@ def put_in_class(store: ObjectStore, key: str, parts: Iterable[Buffer], storage_
         store.put(key, parts)
 
 
-def once(call: Callable[[], T]) -> T:
+def without_retries(call: Callable[[], T]) -> T:
     """Run `call` with the stores' built-in retries disabled, for a caller that does its own retries."""
     token = caller_retries.set(True)
     try:

@@ -104,7 +104,7 @@ def write(store: ObjectStore, prefix: str, owner: Owner) -> None:
 
 def require(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
     """Raise NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
-    owner = _confirmed(store, prefix, owner_id)
+    owner = _read_confirmed(store, prefix, owner_id)
     if owner is not None and not owner.has_id(owner_id):
         raise NotOwner(prefix, owner)
 
@@ -114,11 +114,11 @@ def owners(store: ObjectStore, prefixes: list[str], owner_id: OwnerId) -> list[S
 
     Raises ObjectStoreError.
     """
-    records = filter(None, (_confirmed(store, prefix, owner_id) for prefix in prefixes))
+    records = filter(None, (_read_confirmed(store, prefix, owner_id) for prefix in prefixes))
     return [None if owner.has_id(owner_id) else _as_message(owner) for owner in records]
 
 
-def _confirmed(store: ObjectStore, prefix: str, owner_id: OwnerId) -> Owner | None:
+def _read_confirmed(store: ObjectStore, prefix: str, owner_id: OwnerId) -> Owner | None:
     """Read the ownership record, and read it again to confirm it if it names another owner.
 
     The record has no checksum, and a single corrupted response must not stop all writes.

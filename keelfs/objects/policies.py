@@ -186,9 +186,9 @@ class _Survey:
 
     def _matches(self, rule: _Json) -> bool:
         prefix = _prefix_of(rule)
-        return prefix is not None and self._reaches(prefix)
+        return prefix is not None and self._covers_our_keys(prefix)
 
-    def _reaches(self, prefix: str) -> bool:
+    def _covers_our_keys(self, prefix: str) -> bool:
         """Return whether any of KeelFS's keys in the bucket start with this prefix."""
         if any(folder.startswith(prefix) or prefix.startswith(folder) for folder in self._folders):
             return True
@@ -211,7 +211,7 @@ class _Survey:
 
         key, bucket = f"{folder}probe-{secrets.token_hex(8)}", self._store.bucket
         request = BucketRequest("PUT", self._top + key, headers=dict(bucket.upload_headers), body=[b"KeelFS was here"])
-        answer = self._store.connection.ask(request, f"write {key}")
+        answer = self._store.connection.send_with_retries(request, f"write {key}")
         try:
             return answer.headers.get(bucket.cloud.expiry) or ("" if bucket.scheme == "s3" else self._expiry(key))
         finally:
@@ -225,7 +225,7 @@ class _Survey:
         from keelfs.objects.cloud.account import BucketRequest
 
         try:
-            answer = self._store.connection.ask(BucketRequest("HEAD", self._top + key), f"look at {key}", key)
+            answer = self._store.connection.send_with_retries(BucketRequest("HEAD", self._top + key), f"look at {key}", key)
         except ObjectMissing:
             return ""
         return answer.headers.get(self._store.bucket.cloud.expiry, "")
@@ -279,7 +279,7 @@ class _Survey:
             for resource in _as_list(statement.get("Resource"))
             if "/" in resource or resource.endswith("*")
         ]
-        return any(self._reaches(re.split(r"[*?]", path)[0]) for path in paths)
+        return any(self._covers_our_keys(re.split(r"[*?]", path)[0]) for path in paths)
 
 
 def _prefix_of(rule: _Json) -> str | None:

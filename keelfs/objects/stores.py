@@ -58,8 +58,8 @@ def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str =
     cases, one of the stores may be unreachable. `block_of` returns the block that an object must hold, to verify copies between
     stores.
     """
-    # Never create the directory, which `keelfs format` has done. In a new one, all objects would appear missing instead of
-    # unreachable.
+    # Never create the directory here: `keelfs format` has created it. If it is gone, a new one would make all objects appear
+    # missing instead of unreachable.
     if not mirror and not previous:
         return open_store(store, create=False)
     from keelfs.objects.tiered_store import TieredStore, UnderlyingStore

@@ -151,7 +151,7 @@ class TieredStore:
     def _copy_now(self, key: str, size: int, data: Buffer | None, replace: bool) -> None:
         try:
             target = self._target.store()
-            if not replace and holds(target, key, size):
+            if not replace and has_block(target, key, size):
                 return
             if data is None:
                 data = self._source.store().get(key)
@@ -206,7 +206,7 @@ class TieredStore:
                 tier.opened.close()
 
 
-def holds(store: ObjectStore, key: str, size: int) -> bool:
+def has_block(store: ObjectStore, key: str, size: int) -> bool:
     """Whether the store has the object of a block of `size` bytes, judging by its length. Raises ObjectStoreError."""
     try:
         length, tail_bytes = store.size(key), block.trailer_bytes_max(size)

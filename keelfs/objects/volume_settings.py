@@ -101,7 +101,8 @@ class VolumeSettings:
             encryption = Encryption.parse(fields.pop("encryption")) if "encryption" in fields else None
         except ValueError as error:
             raise _settings_error(f"'encryption' is invalid: {error}") from None
-        inline = inline if encryption is None else 0  # override the server, because inline data is not encrypted
+        # Override the server's value, because ordinary inline writes are not encrypted. Only spills are.
+        inline = inline if encryption is None else 0
         return cls(
             store,
             block,

@@ -37,8 +37,9 @@ class FileCalls(abc.ABC):
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
 
     def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:
-        """Return the policies at and below a directory, sorted by path. With `nearest`, return the closest at or
-        above `path`.
+        """Return the policies at and below a directory, sorted by path.
+
+        With `nearest`, return only the closest policy at or above `path`.
         """
         request = policy_pb2.ListPoliciesRequest(volume=volume, path=path, nearest=nearest)
         policies = []
@@ -93,8 +94,9 @@ class FileCalls(abc.ABC):
         return sorted((junction for page in pages for junction in page.junctions), key=lambda junction: junction.path)
 
     def sync_changelog(self, volume: str = "") -> None:
-        """Wait until the changelog contains all changes that are now in the mounts' journals. An empty `volume` means all
-        volumes.
+        """Wait until the changelog contains all changes that are now in the mounts' journals.
+
+        An empty `volume` means all volumes.
         """
         self._call("Changelog.Sync", changelog_pb2.SyncRequest(volume=volume), reads=True)
 

@@ -467,8 +467,9 @@ _COUNT_FLAGS: Final = {"setattr": "has_more", "set_lock": "queued", "cancel_lock
 
 
 def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
-    """Encode an inode's attributes in the layout of protos/attr_layout.py. `shift` is 0 for versions that a mount counts
-    itself.
+    """Encode an inode's attributes in the layout of protos/attr_layout.py.
+
+    The versions are shifted left by `shift` bits. It is 0 for versions that a mount counts itself.
     """
     (
         ino,
@@ -572,8 +573,16 @@ def encode_slices(response: meta_pb2.Response, slices: Slices) -> int:
     """Add extents and inline data. Returns their approximate size in bytes."""
     size = 0
     for chunk in sorted(slices.chunks):
-        for e in slices.chunks[chunk]:
-            response.extents.add(chunk=chunk, pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline)
+        for extent in slices.chunks[chunk]:
+            response.extents.add(
+                chunk=chunk,
+                pos=extent.pos,
+                len=extent.length,
+                slice=extent.slice,
+                off=extent.off,
+                size=extent.size,
+                inline=extent.inline,
+            )
         size += 40 * len(slices.chunks[chunk])
     for number, data in slices.inline.items():
         response.inline_data.add(slice=number, data=data)

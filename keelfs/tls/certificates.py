@@ -87,7 +87,7 @@ def principals(uris: Iterable[str]) -> tuple[Principal, ...]:
     return tuple(identities)
 
 
-# -- creating---------------------------------------------------------------------------------------------------------------
+# -- creating ---------------------------------------------------------------------------------------------------------------
 
 
 def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] = time.time) -> Path:

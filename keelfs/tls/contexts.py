@@ -80,8 +80,9 @@ def server_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -
 
 
 def client_port_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """Like `server_context`, but the client certificate is optional, since a client may use a token. Raises
-    CertificateError.
+    """Like `server_context`, but the client certificate is optional, since a client may use a token.
+
+    Raises CertificateError.
     """
     context = server_context(files, clock=clock)
     context.verify_mode = ssl.CERT_OPTIONAL
@@ -137,8 +138,8 @@ class _Loaded(NamedTuple):
     browsers: ssl.SSLContext
     client: ssl.SSLContext
     pem: PemBytes
-    speaks_for: tuple[Principal, ...]
-    standing: CertificateStatus
+    identities: tuple[Principal, ...]
+    status: CertificateStatus
 
 
 class Contexts:
@@ -155,9 +156,9 @@ class Contexts:
         self._tried_s = clock()
 
     @property
-    def speaks_for(self) -> tuple[Principal, ...]:
+    def identities(self) -> tuple[Principal, ...]:
         """The identities in this process's certificate. A renewal cannot change them."""
-        return self._loaded.speaks_for
+        return self._loaded.identities
 
     def server(self) -> ssl.SSLContext:
         return self._current().server
@@ -173,13 +174,13 @@ class Contexts:
 
     def accepts(self, certificate: verified.Verified) -> bool:
         """Whether the certificate is unexpired, and its CA still trusted."""
-        return certificate.holds(self.standing().trusted, self._clock())
+        return certificate.is_valid(self.status().trusted, self._clock())
 
     def pem(self) -> PemBytes:
         return self._current().pem
 
-    def standing(self) -> CertificateStatus:
-        return self._current().standing
+    def status(self) -> CertificateStatus:
+        return self._current().status
 
     def _current(self) -> _Loaded:
         signature = self._signature()
@@ -189,8 +190,8 @@ class Contexts:
         self._last_signature, self._tried_s = signature, self._clock()
         try:
             loaded = self._load()
-            if loaded.speaks_for != self._loaded.speaks_for:
-                names = " and ".join(map(str, loaded.speaks_for)) or "nobody"
+            if loaded.identities != self._loaded.identities:
+                names = " and ".join(map(str, loaded.identities)) or "nobody"
                 raise CertificateError(f"{self._files.cert}: it is the certificate of {names}, no longer of this node")
         except CertificateError as error:
             if changed or str(error) != self._last_error:

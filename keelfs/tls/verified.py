@@ -22,7 +22,7 @@ class Verified:
     expires_s: int  # when it or its CA expires, since the epoch
     roots: frozenset[bytes] = field(repr=False)  # the CAs that may have vouched for it
 
-    def holds(self, trusted: frozenset[bytes], now_s: float) -> bool:
+    def is_valid(self, trusted: frozenset[bytes], now_s: float) -> bool:
         """Return whether the certificate is unexpired, and every CA that may have signed it is still trusted."""
         return now_s < self.expires_s and self.roots <= trusted
 

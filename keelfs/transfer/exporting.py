@@ -32,7 +32,7 @@ from keelfs.objects.foreign.sources import Sources, is_of_keelfs
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
-from keelfs.transfer.parallel import Start, completed, tasks
+from keelfs.transfer.parallel import Start, run_to_completion, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
 from keelfs.transfer.tree import TransferTree, mtime_of
 
@@ -152,7 +152,7 @@ class Export:
                 raise Skipped(f"{_KINDS[kind]} cannot become an object")
             key = key_of(self._bucket.place.prefix, names)
             if kind == stat.S_IFLNK:
-                attr = await self._tree.linked(self._top, names)
+                attr = await self._tree.resolve_link(self._top, names)
             if kind == stat.S_IFDIR:
                 await on_own_stack(self._directory(attr, names, start))
             else:
@@ -206,16 +206,18 @@ class Export:
         receipts: dict[int, str] = {}
 
         async def add(number: int, data: list[Buffer]) -> None:
-            receipts[number] = await completed(self._threads.run(upload.add, number, data))  # must finish before an abort
+            receipts[number] = await run_to_completion(
+                self._threads.run(upload.add, number, data)
+            )  # must finish before an abort
 
         beginning = self._threads.run(uploads.begin, self._bucket, key, mtime_ns)
         try:
-            upload = await completed(beginning)
+            upload = await run_to_completion(beginning)
             async with tasks(asyncio.Semaphore(_PARTS_AT_ONCE)) as start:
                 for number, offset in enumerate(range(0, size, part_bytes), 1):
                     await start(partial(add, number, await contents.read(offset, part_bytes)))
-            await completed(self._threads.run(upload.finish, [receipts[number] for number in sorted(receipts)]))
+            await run_to_completion(self._threads.run(upload.finish, [receipts[number] for number in sorted(receipts)]))
         except BaseException:
             with contextlib.suppress(ObjectStoreError):  # if this fails, the next export of the key aborts the upload
-                await completed(self._threads.run((await beginning).abort))
+                await run_to_completion(self._threads.run((await beginning).abort))
             raise

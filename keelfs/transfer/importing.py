@@ -21,12 +21,12 @@ from keelfs.api.file_handle import FileHandle
 from keelfs.base.buffers import Buffer
 from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
-from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+from keelfs.objects.foreign.bucket import ForeignBucket, ForeignObject
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.keys import Clashes, names_of
 from keelfs.transfer.packs import FILES_MAX, Packs
-from keelfs.transfer.parallel import Start, completed, tasks
+from keelfs.transfer.parallel import Start, run_to_completion, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
 from keelfs.transfer.tree import TransferTree, mtime_of
 
@@ -80,7 +80,7 @@ class Import:
         if not has_objects:
             raise Skipped(f"found no objects at {self._bucket.name(self._prefix)}; check the bucket and the prefix")
 
-    async def _listing(self) -> AsyncIterator[Foreign]:
+    async def _listing(self) -> AsyncIterator[ForeignObject]:
         """Yield the objects below the prefix. If there are none, try the prefix as the key of a single object."""
         pages, is_empty = self._bucket.pages(), True
         while (page := await self._threads.run(next, pages, None)) is not None:
@@ -96,7 +96,7 @@ class Import:
             self._prefix = key[: key.rfind("/") + 1]
             yield foreign
 
-    async def _begin(self, foreign: Foreign, top: int, start: Start, *, clashes: bool) -> None:
+    async def _begin(self, foreign: ForeignObject, top: int, start: Start, *, clashes: bool) -> None:
         """Create an object's parent directories, and start importing it."""
         name, key = self._bucket.name(foreign.key), foreign.key.removeprefix(self._prefix)
         if not self._options.part.owns(key.encode(errors="surrogatepass")):
@@ -122,14 +122,14 @@ class Import:
             ino = self._ancestors[depth][1]
         return ino
 
-    async def _attempt(self, foreign: Foreign, parent: int, name: bytes) -> None:
+    async def _attempt(self, foreign: ForeignObject, parent: int, name: bytes) -> None:
         async with contextlib.nullcontext() if self._packs.takes(foreign.size) else self._files:
             if not self._report.stopped:
                 with self._report.attempt(self._bucket.name(foreign.key), foreign.size):
                     outcome, reason = await self._import(foreign, parent, name)
                     self._report.add(TransferResult(outcome, self._bucket.name(foreign.key), foreign.size, reason))
 
-    async def _import(self, foreign: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
+    async def _import(self, foreign: ForeignObject, parent: int, name: bytes) -> tuple[Outcome, str]:
         existing = await self._tree.find(parent, name) if parent else None
         if existing is not None:
             if stat.S_ISDIR(existing.fields.mode):
@@ -140,7 +140,7 @@ class Import:
                 raise Skipped("a file with another size or time has its name; --overwrite replaces it")
         choice = "--copy was given" if self._options.copy else await self._in_place.decide(foreign)
         if not self._options.dry_run:
-            with await self._tree.unnamed(parent, 0o666) as file:
+            with await self._tree.create_unnamed(parent, 0o666) as file:
                 if isinstance(choice, Pinned):
                     await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
                     mtime_ns = choice.mtime_ns
@@ -151,18 +151,18 @@ class Import:
                     mtime_ns = fetched.mtime_ns
                 else:
                     mtime_ns = await self._copy(foreign, file)
-                await completed(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
+                await run_to_completion(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
         return (Outcome.IN_PLACE, "") if isinstance(choice, Pinned) else (Outcome.COPIED, choice)
 
-    async def _is_same(self, existing: Attr, foreign: Foreign) -> bool:
+    async def _is_same(self, existing: Attr, foreign: ForeignObject) -> bool:
         if not stat.S_ISREG(existing.fields.mode) or existing.fields.size != foreign.size:
             return False
         return mtime_of(existing) == foreign.mtime_ns or mtime_of(existing) == await self._fetch_mtime(foreign)
 
-    async def _fetch_mtime(self, foreign: Foreign) -> int:
+    async def _fetch_mtime(self, foreign: ForeignObject) -> int:
         return (await self._threads.run(self._bucket.head, foreign.key)).mtime_ns
 
-    async def _fetch(self, foreign: Foreign, offset: int) -> tuple[Buffer, Foreign]:
+    async def _fetch(self, foreign: ForeignObject, offset: int) -> tuple[Buffer, ForeignObject]:
         """Read one part of an object, and return it with the object's current attributes."""
         length = min(PART_BYTES, foreign.size - offset)
         data, fetched = await self._threads.run(self._bucket.read, foreign.key, foreign.etag, "", offset, length)
@@ -171,11 +171,12 @@ class Import:
         self._report.advance(length)
         return data, fetched
 
-    async def _copy(self, foreign: Foreign, file: FileHandle) -> int:
-        """Copy an object, and return its mtime. Parts are fetched in parallel but written in order, so that they form whole
-        slices.
+    async def _copy(self, foreign: ForeignObject, file: FileHandle) -> int:
+        """Copy an object, and return its mtime.
+
+        Parts are fetched in parallel but written in order, so that they form whole slices.
         """
-        first: Foreign | None = None
+        first: ForeignObject | None = None
 
         async def part(offset: int, previous: asyncio.Task[None] | None) -> None:
             nonlocal first
@@ -188,7 +189,7 @@ class Import:
                 await asyncio.wait([previous])
                 if previous.cancelled() or previous.exception() is not None:
                     return
-            await completed(file.write(offset, data))
+            await run_to_completion(file.write(offset, data))
 
         async with tasks(self._parts) as start:
             last = None
@@ -197,7 +198,7 @@ class Import:
         return await self._fetch_mtime(foreign) if first is None else first.mtime_ns
 
 
-def _require_same(first: Foreign, other: Foreign) -> None:
+def _require_same(first: ForeignObject, other: ForeignObject) -> None:
     """Raise Skipped unless the store's headers show that two parts come from the same upload."""
     identity = first.etag, first.version, first.uploaded_s
     if identity != (other.etag, other.version, other.uploaded_s):

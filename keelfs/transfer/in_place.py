@@ -16,7 +16,7 @@ from keelfs.objects.layout import block_ranges, object_key
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 from keelfs.objects.volume_settings import DataAccess
-from keelfs.transfer.parallel import completed, tasks
+from keelfs.transfer.parallel import run_to_completion, tasks
 from keelfs.transfer.report import NO_SOURCE
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.slice_service import MetaSliceService
     from keelfs.objects.cloud.bucket import BucketUrl
-    from keelfs.objects.foreign.bucket import Foreign
+    from keelfs.objects.foreign.bucket import ForeignObject
     from keelfs.objects.volume_settings import VolumeSettings
 
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
@@ -64,7 +64,7 @@ class InPlace:
         self._service = service
         self._threads = threads
 
-    async def decide(self, foreign: Foreign) -> Pinned | str:
+    async def decide(self, foreign: ForeignObject) -> Pinned | str:
         """Return a Pinned if the object can be used in place, or else the reason why it must be copied.
 
         Raises ObjectStoreError after a transient error.
@@ -73,7 +73,7 @@ class InPlace:
             return reason
         return await self._threads.run(self._pin, foreign)
 
-    def _reason_to_copy(self, foreign: Foreign) -> str:
+    def _reason_to_copy(self, foreign: ForeignObject) -> str:
         objections = {
             "the volume is encrypted": self._settings.encryption is not None,
             "the volume uses presigned URLs": self._settings.data_access is DataAccess.PRESIGNED,
@@ -85,7 +85,7 @@ class InPlace:
         }
         return next((reason for reason, applies in objections.items() if applies), "")
 
-    def _pin(self, foreign: Foreign) -> Pinned | str:
+    def _pin(self, foreign: ForeignObject) -> Pinned | str:
         """Check that mounts can read the object. Return a Pinned, or the reason why it must be copied.
 
         This reads the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store.
@@ -119,7 +119,7 @@ class InPlace:
             size = min(CHUNK_BYTES, pinned.size - offset)
             await self._threads.run(self._put, pinned.reference._replace(offset=offset), number, size)
             new_slice = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
-            await completed(self._service.commit(ino, [new_slice], 0, False))
+            await run_to_completion(self._service.commit(ino, [new_slice], 0, False))
             self._service.settled(number)
             advance(size)
 

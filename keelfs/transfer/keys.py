@@ -13,7 +13,7 @@ from keelfs.transfer.report import Skipped
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from keelfs.objects.foreign.bucket import Foreign
+    from keelfs.objects.foreign.bucket import ForeignObject
     from keelfs.objects.volume_settings import VolumeSettings
 
 _KEY_BYTES_MAX: Final = 1024
@@ -68,11 +68,12 @@ class Clashes:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[Foreign] = []
+        self._waiting: list[ForeignObject] = []
 
-    def add(self, foreign: Foreign | None) -> Iterator[tuple[Foreign, bool]]:
-        """Add the next object, or None at the end of the listing. Yield (object, clashes) for each object that is
-        now decided.
+    def add(self, foreign: ForeignObject | None) -> Iterator[tuple[ForeignObject, bool]]:
+        """Add the next object, or None at the end of the listing.
+
+        Yields (object, whether it clashes) for each earlier object for which that is now known.
         """
         while self._waiting:
             key = self._waiting[-1].key

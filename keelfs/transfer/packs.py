@@ -14,7 +14,7 @@ from typing import Final
 from keelfs.api.file_handle import FileHandle
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.events import wait_at_most
-from keelfs.transfer.parallel import completed
+from keelfs.transfer.parallel import run_to_completion
 from keelfs.transfer.tree import TransferTree
 
 FILE_BYTES_MAX: Final = 256 << 10
@@ -35,7 +35,7 @@ class _Pack:
         await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
         # With O_EXCL the pack does not get this directory's storage class, as its files may be in other directories.
-        with await tree.unnamed(directory, 0o600, os.O_EXCL) as pack_file:
+        with await tree.create_unnamed(directory, 0o600, os.O_EXCL) as pack_file:
             await pack_file.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)
             sharing = [
@@ -67,4 +67,4 @@ class Packs:
             pack = self._open = _Pack(self._tree, directory)
         pack.files.append((file, data))
         pack.size += len(data)
-        await completed(pack.stored)
+        await run_to_completion(pack.stored)

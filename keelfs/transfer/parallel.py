@@ -34,7 +34,7 @@ async def tasks(slots: asyncio.Semaphore) -> AsyncIterator[Start]:
         raise errors.exceptions[0] from None
 
 
-async def completed(work: Awaitable[T]) -> T:
+async def run_to_completion(work: Awaitable[T]) -> T:
     """Wait for work that must not be cancelled. A cancellation of the caller takes effect when the work has ended."""
     future = asyncio.ensure_future(work)
     try:

@@ -65,10 +65,10 @@ class Skipped(ClientError):
 class TransferReport:
     """A transfer's totals. Use it only on the event loop.
 
-    `tell` is called with each result, and `advance` with each number of bytes transferred.
+    `on_result` is called with each result, and `advance` with each number of bytes transferred.
     """
 
-    tell: Callable[[TransferResult], None] = lambda result: None
+    on_result: Callable[[TransferResult], None] = lambda result: None
     advance: Callable[[int], None] = lambda count: None
     files: Counter[Outcome] = field(default_factory=Counter)
     bytes: Counter[Outcome] = field(default_factory=Counter)
@@ -84,7 +84,7 @@ class TransferReport:
                 self.failures.append(result)
         elif result.why:
             self.reasons[result.outcome, result.why] += 1
-        self.tell(result)
+        self.on_result(result)
 
     @contextlib.contextmanager
     def attempt(self, name: str, size: int = 0) -> Iterator[None]:
@@ -94,10 +94,10 @@ class TransferReport:
         except (Skipped, ObjectStoreError) as error:
             self.add(TransferResult(Outcome.FAILED, name, size, str(error)))
         except FsError as error:
-            self.add(TransferResult(Outcome.FAILED, name, size, explained(error)))
+            self.add(TransferResult(Outcome.FAILED, name, size, error_text(error)))
             if error.errno in _FATAL:
-                self.stopped = explained(error)
+                self.stopped = error_text(error)
 
 
-def explained(error: FsError) -> str:
+def error_text(error: FsError) -> str:
     return os.strerror(error.errno) + (f" ({error.detail})" if error.detail else "")

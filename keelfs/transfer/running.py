@@ -27,7 +27,7 @@ from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
 from keelfs.transfer.keys import own_prefixes
 from keelfs.transfer.packs import Packs
-from keelfs.transfer.report import TransferOptions, TransferReport, explained
+from keelfs.transfer.report import TransferOptions, TransferReport, error_text
 from keelfs.transfer.tree import TransferTree
 
 
@@ -49,7 +49,7 @@ def run(options: TransferOptions, report: TransferReport) -> None:
             report.stopped = str(error)
         except FsError as error:
             code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-            raise ClientError(f"{options.path}: {explained(error)}", exit_code=code) from error
+            raise ClientError(f"{options.path}: {error_text(error)}", exit_code=code) from error
 
 
 def _config(options: TransferOptions) -> Config:

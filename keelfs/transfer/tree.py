@@ -1,7 +1,8 @@
 """The directories and files of one transfer, on a client of the Python API.
 
-Files are addressed by inode, and only `linked` follows symbolic links. So no other method can escape from the tree, whatever
-other clients do meanwhile. All methods raise FsError. Calls that change the file system must not be cancelled: see `completed`.
+Files are addressed by inode, and only `resolve_link` follows symbolic links. So no other method can escape from the tree,
+whatever other clients do meanwhile. All methods raise FsError. Calls that change the file system must not be cancelled: see
+`run_to_completion`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_MTIME
 from keelfs.config.target import IS_LINK, model_folders
-from keelfs.transfer.parallel import completed
+from keelfs.transfer.parallel import run_to_completion
 from keelfs.transfer.report import Skipped
 
 _BAD_LINKS: Final = {
@@ -67,7 +68,7 @@ class TransferTree:
             attr = _reject_symlink(name, child)
         return attr
 
-    async def linked(self, top: bytes, names: Sequence[bytes]) -> Attr:
+    async def resolve_link(self, top: bytes, names: Sequence[bytes]) -> Attr:
         """Resolve the symbolic link at `names` below `top` to a regular file. Raises Skipped if it cannot be exported."""
         link = _path(top, *names)
         try:
@@ -101,7 +102,7 @@ class TransferTree:
         attr = await self.find(parent, name) if parent else None
         if attr is None and make:
             try:
-                attr = await completed(self._files.names.mkdir(parent, name, 0o777, self._umask, self._caller))
+                attr = await run_to_completion(self._files.names.mkdir(parent, name, 0o777, self._umask, self._caller))
             except FsError as error:
                 if error.errno != errno.EEXIST or (attr := await self.find(parent, name)) is None:
                     raise
@@ -128,9 +129,11 @@ class TransferTree:
         """Open a file for reading."""
         return FileHandle(self._files, ino, (await self._files.io.open(ino, os.O_RDONLY, self._caller)).fh)
 
-    async def unnamed(self, parent: int, mode: int, flags: int = 0) -> FileHandle:
+    async def create_unnamed(self, parent: int, mode: int, flags: int = 0) -> FileHandle:
         """Create a file without a name. Unless it is published, the server removes it, also after a crash."""
-        attr, opened = await completed(self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR | flags, self._caller))
+        attr, opened = await run_to_completion(
+            self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR | flags, self._caller)
+        )
         return FileHandle(self._files, attr.ino, opened.fh)
 
     async def share(self, source: FileHandle, offset: int, length: int, file: FileHandle) -> None:
@@ -139,8 +142,9 @@ class TransferTree:
             raise FsError(errno.EIO, "written data was lost")
 
     async def publish(self, file: FileHandle, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
-        """Flush an unnamed file, set its mtime, and link it as `name`. If it replaces a file, it first takes over that file's
-        permissions.
+        """Flush an unnamed file, set its mtime, and link it as `name`.
+
+        If it replaces a file, it first takes over that file's permissions.
         """
         await file.fsync()
         await file.setattr(NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), self._caller)

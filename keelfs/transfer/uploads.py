@@ -46,7 +46,7 @@ class _Multipart:
 
     def add(self, number: int, data: Sequence[Buffer]) -> str:
         request = BucketRequest("PUT", self._key, {"partNumber": str(number), "uploadId": self._id}, body=data)
-        return self._connection.ask(request, self._action).headers.get("etag", "")
+        return self._connection.send_with_retries(request, self._action).headers.get("etag", "")
 
     def finish(self, receipts: Sequence[str]) -> None:
         parts = (
@@ -62,7 +62,9 @@ class _Multipart:
 
     def _abort(self, upload: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self._connection.ask(BucketRequest("DELETE", self._key, {"uploadId": upload}), self._action, self._key)
+            self._connection.send_with_retries(
+                BucketRequest("DELETE", self._key, {"uploadId": upload}), self._action, self._key
+            )
 
     def _abort_earlier(self) -> None:
         """Abort this key's uploads that a killed export left behind. MinIO can list uploads only by key, not by prefix."""
@@ -91,14 +93,16 @@ class _Blocks:
     def add(self, number: int, data: Sequence[Buffer]) -> str:
         receipt = base64.b64encode(f"{self._id}{number:05}".encode()).decode()
         scope = {name: value for name, value in self._headers.items() if name == "x-ms-encryption-scope"}
-        self._connection.ask(BucketRequest("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._action)
+        self._connection.send_with_retries(
+            BucketRequest("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._action
+        )
         return receipt
 
     def finish(self, receipts: Sequence[str]) -> None:
         blocks = "".join(f"<Latest>{block_id}</Latest>" for block_id in receipts)
         body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'
         request = BucketRequest("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()])
-        if (status := self._connection.ask(request, self._action).status) != _CREATED:
+        if (status := self._connection.send_with_retries(request, self._action).status) != _CREATED:
             reason = f"the answer ({status}) is not that of Azure; check the endpoint, and any proxy before it"
             raise ObjectStoreError(f"cannot {self._action}: {reason}", transient=True)
 
@@ -111,14 +115,16 @@ _UPLOADS: Final[Mapping[str, Callable[[ForeignBucket, str, int], Upload]]] = {"s
 
 def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) -> None:
     action = f"write {bucket.name(key)}"
-    response = bucket.connection.ask(BucketRequest("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), action)
+    response = bucket.connection.send_with_retries(
+        BucketRequest("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), action
+    )
     with contextlib.suppress(ObjectDenied):  # an export must work with write-only credentials
         require_stored(data, response.headers.get("etag", ""), lambda: bucket.head(key).size, action)
 
 
 def delete(bucket: ForeignBucket, key: str) -> None:
     with contextlib.suppress(ObjectMissing):
-        bucket.connection.ask(BucketRequest("DELETE", key), f"delete {bucket.name(key)}", bucket.name(key))
+        bucket.connection.send_with_retries(BucketRequest("DELETE", key), f"delete {bucket.name(key)}", bucket.name(key))
 
 
 def begin(bucket: ForeignBucket, key: str, mtime_ns: int) -> Upload:

@@ -77,8 +77,8 @@ class Guard:
             ino = getattr(message, field)
             if masks != _PARENT or not self.subtree.may_enter(ino):
                 self.require(ino, *masks)
-        if rule.more is not None:
-            rule.more(self, message)
+        if rule.extra_check is not None:
+            rule.extra_check(self, message)
         if self.grant.users and kind in wire.CHANGES:
             self._replace_user(kind, message)
 
@@ -400,7 +400,7 @@ def _rewrite(guard: Guard, ino: int) -> None:
 
 
 #: Additional checks by request kind, beyond the declared permissions. Each may raise FsError or alter the message.
-_MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
+_EXTRA_CHECKS: Final[dict[str, Callable[[Guard, Any], None]]] = {
     "lookup": _lookup,
     "resolve": _resolve,
     "readdir": _readdir,
@@ -428,12 +428,12 @@ class RequestRule(NamedTuple):
     """The requirements of one kind of request.
 
     `inodes` maps each field that names an inode to a tuple of permissions, of which one is needed. If the tuple is empty, the
-    inode only has to be inside the grant. `more` is an additional check.
+    inode only has to be inside the grant. `extra_check` is an additional check.
     """
 
     mode: Mode
     inodes: Mapping[str, tuple[int, ...]]
-    more: Callable[[Guard, Any], None] | None
+    extra_check: Callable[[Guard, Any], None] | None
 
 
 def _masks(may: May) -> tuple[int, ...]:
@@ -444,10 +444,10 @@ def _rule(kind: str) -> RequestRule:
     """Build the rule for a kind of request. Raises TypeError if nothing would check one of its inodes."""
     facts = REQUESTS[kind]
     inodes = {use.field: _masks(use.may) for use in facts.uses if use.may is not May.DEPENDS}
-    if len(inodes) < len(facts.uses) and kind not in _MORE:
-        raise TypeError(f"{kind} declares May.DEPENDS, so it needs a function in _MORE")
-    return RequestRule(facts.grant, inodes, _MORE.get(kind))
+    if len(inodes) < len(facts.uses) and kind not in _EXTRA_CHECKS:
+        raise TypeError(f"{kind} declares May.DEPENDS, so it needs a function in _EXTRA_CHECKS")
+    return RequestRule(facts.grant, inodes, _EXTRA_CHECKS.get(kind))
 
 
 RULES: Final = {kind: _rule(kind) for kind in REQUESTS}
-assert _MORE.keys() <= RULES.keys(), "a check in _MORE belongs to no request, so it would never run"
+assert _EXTRA_CHECKS.keys() <= RULES.keys(), "a check in _EXTRA_CHECKS belongs to no request, so it would never run"

@@ -35,7 +35,7 @@ _RECENT_MAX: Final = 1024
 _NAMES_FEW: Final = 16
 
 
-def is_left_at(txn: ReadTxn, snapshot: Snapshot, path: bytes) -> bool:
+def is_leftover_snapshot_at(txn: ReadTxn, snapshot: Snapshot, path: bytes) -> bool:
     """Whether a grant's path resolved to this snapshot's root until its directory was removed. Such a grant stays valid."""
     path_matches = bool(snapshot.path) and components(path) == [*components(snapshot.path), namespace.NAME, snapshot.name]
     return path_matches and snapshot.scope is Scope.USER and _is_removed(txn, snapshot.directory)

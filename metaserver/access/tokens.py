@@ -68,7 +68,8 @@ class _Kind(NamedTuple):
 
 _TIMED: Final = {"aud": str, "nbf": int, "exp": int}
 _MOUNT: Final = _Kind("keelfs", {**_TIMED, "label": str, "limit": dict}, "keelfs token create", 90 * 24)
-_LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login", 24)  # it cannot be revoked
+# A login is short-lived, because it cannot be revoked.
+_LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login", 24)
 
 
 class _Signer(NamedTuple):
@@ -199,7 +200,7 @@ def _verified(
 
 @functools.lru_cache(maxsize=_ISSUERS_KEPT)
 def _trusted(chain: _Chain, authorities: frozenset[bytes], now_s: int) -> verified.Verified:
-    """Verify a certificate chain. The result is cached per second, in which hundreds of one issuer's tokens may arrive."""
+    """Verify a certificate chain. The result is cached for a second, because one issuer's tokens may arrive in bursts."""
     trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
     trusted.build_client_verifier().verify(chain[0], list(chain[1:]))
     return verified.of_certificate(chain[0].public_bytes(Encoding.DER), authorities)

@@ -30,7 +30,7 @@ class Trust:
             return
         from keelfs.tls.contexts import contexts_of  # slow to import, and a server without TLS does not need it
 
-        self.standing = contexts_of(self._files).standing()
+        self.standing = contexts_of(self._files).status()
         if warning := self._reminder.due(self.standing.own.expires_s, self.clock()):
             _log.warning(warning, certificate=self._files.cert)
 
@@ -47,4 +47,4 @@ class Trust:
         return self._is_valid(certificate)
 
     def _is_valid(self, certificate: Verified) -> bool:
-        return self.standing is not None and certificate.holds(self.standing.trusted, self.clock())
+        return self.standing is not None and certificate.is_valid(self.standing.trusted, self.clock())

@@ -32,7 +32,7 @@ class KubernetesMark(NamedTuple):
     claim: str = ""  # NAMESPACE/NAME
 
 
-def marked(txn: ReadTxn, directory: int) -> KubernetesMark:
+def mark_of(txn: ReadTxn, directory: int) -> KubernetesMark:
     """The Kubernetes mark on the top directory of a claim; empty for any other directory."""
 
     def read(name: bytes) -> str:
@@ -47,6 +47,6 @@ def containing(txn: ReadTxn, directory: int) -> KubernetesMark:
     outermost = KubernetesMark()
     with contextlib.suppress(CorruptState):  # the directory was removed, or is damaged
         for ino, _ in islice(quotas.above(txn, directory), _LEVELS_MAX):
-            if (mark := marked(txn, ino)).persistent_volume:
+            if (mark := mark_of(txn, ino)).persistent_volume:
                 outermost = mark
     return outermost

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.paced import paced
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.usage import UNIT
@@ -56,7 +56,7 @@ class _Followed(NamedTuple):
     readings: deque[tuple[int, int]]  # bytes and inodes, at the start of each slot
 
 
-def account(txn: ReadTxn, ino: int) -> KeptAccount | None:
+def account(txn: ReadTxn, ino: int) -> AccountRecord | None:
     """The directory's account; None if it is gone or damaged."""
     with contextlib.suppress(CorruptState):
         if (value := txn.get(keys.tree(ino))) is not None:
@@ -64,12 +64,15 @@ def account(txn: ReadTxn, ino: int) -> KeptAccount | None:
     return None
 
 
-def _reading(usage: KeptAccount) -> tuple[int, int]:
+def _reading(usage: AccountRecord) -> tuple[int, int]:
     return usage.bytes, usage.files + usage.dirs
 
 
 class Directories:
-    """Samples the changes of directories during one leadership. The window has `slots` slots; `turn` begins the next."""
+    """Samples the changes of directories during one leadership.
+
+    The window has `slots` time slots, and `advance_slot` begins the next one.
+    """
 
     def __init__(self, txn: ReadTxn, slots: int) -> None:
         self._txn = txn
@@ -106,7 +109,7 @@ class Directories:
                 self._followed[number] = _Followed(volume, deque([_reading(usage)], self._slots))
                 self._counts[volume] += 1
 
-    async def turn(self) -> None:
+    async def advance_slot(self) -> None:
         """Begin a slot, and stop following directories that have not changed for a whole window."""
         self._changes.append(Counter())
         parents: set[int] = set()
@@ -140,10 +143,10 @@ class Directories:
             if volume in (0, volume_id) and (usage := account(self._txn, ino)) is not None:
                 (size, inodes), (size_before, inodes_before) = _reading(usage), readings[0]
                 growths.append(Growth(volume_id, ino, usage.parent, size - size_before, inodes - inodes_before))
-        return sorted(explaining(growths), key=lambda growth: (growth.bytes, growth.inodes), reverse=True)
+        return sorted(growth_sources(growths), key=lambda growth: (growth.bytes, growth.inodes), reverse=True)
 
 
-def explaining(directories: Sequence[Growth]) -> Iterator[Growth]:
+def growth_sources(directories: Sequence[Growth]) -> Iterator[Growth]:
     """Yield the deepest directories that account for the growth.
 
     A directory is replaced by its subdirectories if one of them clearly dominates. If several grow at similar rates, such as

@@ -51,7 +51,7 @@ COUNTERS: Final = {
 }
 
 
-class Moment(NamedTuple):
+class MountGauges(NamedTuple):
     """The fields of the newest report that are not counters."""
 
     version: str = ""
@@ -103,9 +103,9 @@ class TallySummary(NamedTuple):
 
 
 _NO_SUMS: Final = TallySummary()
-_NO_MOMENT: Final = Moment()
+_NO_GAUGES: Final = MountGauges()
 _FIELD_INDEX: Final = {name: position for position, name in enumerate(TallySummary._fields)}
-_read_moment: Final = operator.attrgetter(*Moment._fields)
+_read_gauges: Final = operator.attrgetter(*MountGauges._fields)
 
 
 class _KeptReport(NamedTuple):
@@ -125,7 +125,7 @@ def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
     return (durations for operation, durations in by_operation.items() if operation != "lock")
 
 
-def gist(raw: bytes) -> int:
+def activity_hash(raw: bytes) -> int:
     """Return a hash of a report, ignoring the fields that change even in an idle mount."""
     with contextlib.suppress(DecodeError):
         report = decoding.decode(MountReport, raw)
@@ -143,12 +143,12 @@ class MountReports:
         self._began_s = now_s
         self.is_new = False  # the session was opened at this leader, and not only resumed
         self._newest: _KeptReport | None = None
-        self._marks: list[_KeptReport] = []  # about SLOT_S apart; the window begins at the first
+        self._marks: list[_KeptReport] = []  # Earlier reports, about SLOT_S apart. The window begins at the first.
         self._recent = _NO_SUMS
         self._skipped: _KeptReport | None = None  # the first report, if it was not read
         self._users: tuple[UserLoad, ...] = ()
-        self.moment = _NO_MOMENT
-        self.set_aside: tuple[tuple[str, str], ...] = ()  # paths and places, from the newest report
+        self.moment = _NO_GAUGES
+        self.set_aside: tuple[tuple[str, str], ...] = ()  # the original and the new path of each set-aside file
 
     @property
     def has_reported(self) -> bool:
@@ -180,8 +180,8 @@ class MountReports:
         if now_s - marks[-1].at_s >= SLOT_S / 2:
             marks.append(newest)
         self._recent = TallySummary._make(map(operator.sub, newest.sums, marks[0].sums))
-        self.moment = Moment._make(
-            [value[:TEXT_CHARS_MAX] if isinstance(value, str) else min(value, GAUGE_MAX) for value in _read_moment(report)]
+        self.moment = MountGauges._make(
+            [value[:TEXT_CHARS_MAX] if isinstance(value, str) else min(value, GAUGE_MAX) for value in _read_gauges(report)]
         )
         self.set_aside = tuple(
             [(file.path[:TEXT_CHARS_MAX], file.place[:TEXT_CHARS_MAX]) for file in report.set_aside[:SET_ASIDE_MAX]]

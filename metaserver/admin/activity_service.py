@@ -195,7 +195,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for quota, name in quotas:
             is_directory = quota.kind == QUOTA_DIRECTORY
             paths = await self._paths([quota.number] if shows_names and is_directory else [])
-            mark = claims.marked(self._txn, quota.number) if is_directory else claims.KubernetesMark()
+            mark = claims.mark_of(self._txn, quota.number) if is_directory else claims.KubernetesMark()
             limit_hints.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
         return limit_hints
 
@@ -219,7 +219,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
                     volume=self._volume_name(number), bytes=account.bytes, inodes=account.files + account.dirs
                 )
                 row.bytes_max, row.inodes_max = account.limits.bytes, account.limits.inodes_max
-                row.path, row.persistent_volume = paths.get(ino, b""), claims.marked(self._txn, ino).persistent_volume
+                row.path, row.persistent_volume = paths.get(ino, b""), claims.mark_of(self._txn, ino).persistent_volume
         return reply
 
     async def _paths(self, inodes: Sequence[int]) -> dict[int, bytes]:
@@ -258,7 +258,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             if volume in (ALL, session.volume) and number in (0, session.id)
         ]
         async for session in paced(sessions):
-            claim = claims.marked(self._txn, session.root).claim
+            claim = claims.mark_of(self._txn, session.root).claim
             blocking_s = leader_state.leases.claims.blocking_s(session.id)
             yield hints.MountView(
                 session, session.reports.moment, session.reports.recent(now_s), now_s, version, ttl_s, claim, blocking_s

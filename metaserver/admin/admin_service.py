@@ -144,7 +144,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         # not cut the grace period short.
         leases = self._owner_state().leases
         while awaited := leases.grace(volume.id):
-            await leases.answered(awaited)
+            await leases.await_recalls(awaited)
             leases = self._owner_state().leases
         call.require_grants()
         session = sessions.get(request.session)
@@ -220,7 +220,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         directory, scope = await self._directory_of(request.volume, request.path, call)
         failing = overdue.get(directory.volume, {}).get(directory.ino)
         response = snapshot_admin.read(self._txn, scope, request.request).SerializeToString() if request.request else b""
-        return admin_pb2.ReadSnapshotsReply(response=response, ino=directory.ino, overdue=failing.why if failing else "")
+        return admin_pb2.ReadSnapshotsReply(response=response, ino=directory.ino, overdue=failing.reason if failing else "")
 
     @answering
     async def ChangeSnapshots(self, request: admin_pb2.ChangeSnapshotsRequest, call: Call) -> admin_pb2.ChangeSnapshotsReply:
@@ -309,7 +309,10 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def _quotas(
         self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, known_path: bytes = b""
     ) -> list[admin_pb2.Quota]:
-        """Describe accounts as Quota messages. A tenant sees a path only if it gave it as `known_path`, or could find it."""
+        """Describe accounts as Quota messages.
+
+        A tenant sees only the path that it supplied itself (`known_path`), and paths that it could find by listing directories.
+        """
         quotas = await quota_accounts.with_paths(
             self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max
         )
@@ -318,7 +321,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         if call.tenant is not None:
             scopes = [replace(scope, named=known_path[: wire.PATH_BYTES_MAX]) for scope in call.tenant.scopes(volume.name)]
             for quota in quotas:
-                if not any(scope.lists(text_names.read(quota, "path")) for scope in scopes):
+                if not any(scope.can_list_path(text_names.read(quota, "path")) for scope in scopes):
                     quota.path, quota.raw_path = "", b""
         return quotas
 

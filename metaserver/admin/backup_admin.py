@@ -43,7 +43,7 @@ class BackupAdmin(AdminPortService):
     async def GetBackups(self, request: admin_pb2.GetBackupsRequest, context: object) -> admin_pb2.BackupSettings:
         await self._read_barrier()
         reply = _describe_settings(backups.settings(self._txn))
-        reply.intended_store = mirror.backups_belong_in(self._txn)
+        reply.intended_store = mirror.intended_backup_store(self._txn)
         return reply
 
     @answering
@@ -56,7 +56,7 @@ class BackupAdmin(AdminPortService):
             previous = backups.settings(self._txn)
             if request.unless_set and previous is not None:
                 return admin_pb2.SetBackupsReply(archive=previous.archive, store=previous.store, secret=previous.secret)
-            switchover = succession.switchover(self._txn) if mirror.backups_belong_in(self._txn) else None
+            switchover = succession.switchover(self._txn) if mirror.intended_backup_store(self._txn) else None
             last_writer = self._resources.cluster_id() if switchover is None else switchover.cluster
             settings = await self._prepare(request, previous) if request.store else BackupSettings()
             require_success(await leader_state.writes.call(settings.op(), by=call.identity))
@@ -119,7 +119,7 @@ class BackupAdmin(AdminPortService):
         if not (request.uuid.isascii() and request.uuid.isalnum()):
             raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
         if request.volume:
-            self._find(request.volume)  # raises a referral if another Raft group has the volume, and so the snapshot
+            self._find(request.volume)  # raises a referral if the volume and its snapshot are in another Raft group
         had_snapshot = await self._owner_state().volume_backups.delete(request.uuid[:64], request.name)
         return admin_pb2.DeleteBackupReply(had_snapshot=had_snapshot)
 
@@ -137,7 +137,7 @@ class BackupAdmin(AdminPortService):
         await self._read_barrier()
         volume = self._find(request.volume)
         held_deletions = await leader_state.held_deletions.of_volume(volume.id)
-        snapshot_usage = await snapshot_space.kept(self._txn, volume.id)
+        snapshot_usage = await snapshot_space.retained_usage(self._txn, volume.id)
         return admin_pb2.KeptDataReply(held=held_deletions, snapshot_bytes=snapshot_usage.bytes)
 
     @answering
@@ -171,7 +171,7 @@ def _reuse_or_create_archive(previous: BackupSettings | None, new: BackupSetting
 
 
 def _end_archive(previous: BackupSettings, current: BackupSettings, cluster_id: str, reason: str) -> bool:
-    """Mark the previous archive as ended, unless it is the current archive under another URL."""
+    """Mark the previous archive as ended, unless it is the current archive under another URL. Return whether it was marked."""
     with contextlib.closing(open_store(previous.store, create=False)) as store:
         if current.archive == previous.archive:
             with contextlib.closing(open_store(current.store, create=False)) as current_store:
@@ -191,7 +191,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
         status.archive, status.store, status.key_id = settings.archive, settings.store, key_id(settings.secret)
         status.since_s, status.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
         status.error, status.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
-        status.has_state, status.intended_store = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
+        status.has_state, status.intended_store = leader_state.audits.has_state, mirror.intended_backup_store(resources.store)
         status.rehearsed_s, status.rehearsal_error = rehearsal.at_s, rehearsal.error
         status.rehearsal_warning = leader_state.rehearsals.trouble or rehearsal.warning
     return status

@@ -183,7 +183,7 @@ class AdminPortService:
             leader_state = self._leader_state()
             with contextlib.suppress(AdminError, Denied, FsError, CorruptState):  # the handler reports these
                 tops = call.tops(volume) if call is not None else []
-                await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)
+                await leader_state.leases.await_reports(self._find(volume).id if volume else 0, tops)
             # The wait also returns when the leadership ends, and journals may then be missing.
             if self._leadership.leader_state is not leader_state:
                 raise not_leader(self.leader_admin())
@@ -218,7 +218,7 @@ def _translate(error: Exception, leader: str) -> AdminError:
         case AdminError():
             return error
         case AtJunction():
-            return AdminError(error.errno, "junction", str(error), (("keelfs-junction", error.reported_groups),))
+            return AdminError(error.errno, "junction", str(error), (("keelfs-junction", error.encoded),))
         case FsError():
             return AdminError(error.errno, "refused", str(error))
         case CorruptState():

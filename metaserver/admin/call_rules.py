@@ -26,7 +26,7 @@ class CallRule(NamedTuple):
     hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
     exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
     logged: bool = False  # the server logs who made the call
-    shows: bool = False  # the call changes what mounts see or may do, so it waits until the proxies have applied it
+    awaits_proxies: bool = False  # the call changes what mounts see or may do
     public: bool = False  # a token may make it, and any node relays it to the volume's Raft group
     at_leader: bool = False  # a public call is also relayed to that group's leader
 
@@ -112,7 +112,9 @@ META: Final = frozenset(f"Meta.{method.name}" for method in meta_service_pb2.DES
 RULES: Final[dict[str, CallRule]] = {
     **dict.fromkeys(META, CallRule(_MOUNT, public=True, at_leader=True)),
     **_rows(
-        "Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", CallRule(logged=True, shows=True)
+        "Admin",
+        "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant",
+        CallRule(logged=True, awaits_proxies=True),
     ),
     **_rows("Admin", "CreateVolume Repair Finalize KeepLeadership", CallRule(logged=True)),
     **_rows(
@@ -125,7 +127,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "MoveVolume AbortMove GetMove MoveStep Introduce", CallRule()),
     **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
     "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
-    "Admin.RevokeToken": CallRule(_MOUNT, shows=True),
+    "Admin.RevokeToken": CallRule(_MOUNT, awaits_proxies=True),
     "Admin.MissingCopies": CallRule(_MOUNT),
     "Admin.ReleaseBallast": CallRule(logged=True),
     "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
@@ -133,7 +135,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
     "Admin.EvictSession": CallRule(_OPERATOR, logged=True),
     **_rows("Admin", "RunBackup FlushBackups", CallRule(_OPERATOR, logged=True)),
-    "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, logged=True, shows=True),
+    "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, logged=True, awaits_proxies=True),
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR),
     "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR),
@@ -143,9 +145,9 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary ListJunctions ReadSnapshots", CallRule(_MOUNT)),
     **_rows("Admin", "GetQuota ListQuotas SetQuota", CallRule(_MOUNT, public=True, at_leader=True)),
-    **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, shows=True)),
+    **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, awaits_proxies=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", CallRule(_OPERATOR)),  # an operator gets no paths
-    **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, shows=True)),
+    **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, awaits_proxies=True)),
     **_rows("Admin", "ListPolicies PreviewPolicy", CallRule(_MOUNT)),
     "Changelog.Follow": CallRule(_MIRROR),
     "Changelog.Sync": CallRule(_MOUNT, public=True, at_leader=True),

@@ -49,13 +49,13 @@ _REMOVING: Final = {op.declared.kind for op in types_that(Does.REMOVE_NAME) - ty
 class ChangeFilter(NamedTuple):
     """Selects the changes that a reader asked for.
 
-    `volume` 0 matches all volumes. `below` is an inode that must be changed or contain the change; 0 matches any. `done`
-    selects only changes with a visible effect. `scope` is the mount grant that confines the reader.
+    `volume` 0 matches all volumes. `below` is an inode that must be changed or contain the change; 0 matches any.
+    `effective_only` selects only changes with a visible effect. `scope` is the mount grant that confines the reader.
     """
 
     volume: int = 0
     below: int = 0
-    done: bool = False
+    effective_only: bool = False
     scope: GrantScope | None = None
 
 
@@ -82,7 +82,7 @@ class Describer:
         self._paths = paths
         self._filter = change_filter
         self._volumes: dict[int, str] = {}
-        self.has_met_mirroring = False  # set once a record dates from a time when this cluster was a mirror
+        self.has_seen_mirror_period = False  # set once a record dates from a time when this cluster was a mirror
 
     async def changes(self, record: changelog_pb2.Record) -> AsyncIterator[changelog_pb2.Change]:
         """The requested changes of a record, in order. Raises Damaged."""
@@ -91,7 +91,7 @@ class Describer:
             operations = list(map(_op_of, entry.items))
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
-        self.has_met_mirroring |= any(kind in ("turn_mirror", "mirror_record") for kind, _ in operations)
+        self.has_seen_mirror_period |= any(kind in ("turn_mirror", "mirror_record") for kind, _ in operations)
         unchanged, unchanged_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
         positions, step_numbers = itertools.count(), enumerate(record.step_numbers)
         async for item_index, (kind, op) in paced(enumerate(operations)):
@@ -108,7 +108,7 @@ class Describer:
                 parts = [single for part in parts for single in _single_changes(part)]
             async for part in paced(parts):
                 position = next(positions)
-                is_shown = not (self._filter.done and (errno or part.unchanged or kind in _HOUSEKEEPING))
+                is_shown = not (self._filter.effective_only and (errno or part.unchanged or kind in _HOUSEKEEPING))
                 if is_shown and (change := await self._change(record, item_index, entry, part)) is not None:
                     change.item, change.errno, change.unchanged = position, errno, part.unchanged
                     yield change
@@ -119,7 +119,7 @@ class Describer:
         kind, op, number = part[:3]
         item = entry.items[item_index]
         session = item.session or getattr(op, "session", 0)
-        author = self._history.who(session)
+        author = self._history.session_info(session)
         if author is not None:
             volume = author.volume
         else:

@@ -43,7 +43,7 @@ GATHER_S: Final = 0.02
 _MESSAGE_BYTES: Final = 64 << 10
 _MESSAGE_BYTES_MAX: Final = 2 << 20
 
-#: A tenant's name and the place of its token; None for a mirror or an administrator.
+#: A tenant's name and the directory of its token; None for a mirror or an administrator.
 _Reader = tuple[str, bytes] | None
 
 
@@ -83,7 +83,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if not request.volume and call.tenant is None:
             leases = self._leader_state().leases
             while awaited := leases.any_grace():
-                await leases.answered(awaited)
+                await leases.await_recalls(awaited)
                 leases = self._leader_state().leases
         await self._collect_journals(request.volume, call)
         call.tops(request.volume)  # first, so that a tenant without a grant does not learn whether the volume exists
@@ -163,7 +163,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                         changes, size = [], 0
                     changes.append(change)
                     size += change.ByteSize()
-                if describer.has_met_mirroring and change_filter.volume and not has_gap:
+                if describer.has_seen_mirror_period and change_filter.volume and not has_gap:
                     yield self._changes(changes, after, digest, has_gap=request.once)
                     changes, size, has_gap = [], 0, True
                     if not request.once:
@@ -206,7 +206,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if not request.volume:
             if requested_path(request):
                 raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
-            return ChangeFilter(done=request.effective_only)
+            return ChangeFilter(effective_only=request.effective_only)
         try:
             volume = self._find(request.volume)
         except AdminError:
@@ -229,7 +229,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             while not self._closed:
                 piece = await _read(log, after, digest)
                 if piece is None:
-                    await log.news(after, HEARTBEAT_S)
+                    await log.wait_for_record(after, HEARTBEAT_S)
                     if log.last.index <= after:
                         yield None
                     else:

@@ -190,7 +190,7 @@ class ClusterAdmin(AdminPortService):
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
         """Log a marker, at which every node computes a digest of its state."""
         self._leader_state()
-        payload = marks.encode(marks.KeyRange(self._local.end_of(request.previous_index) or marks.shown(request.after)))
+        payload = marks.encode(marks.KeyRange(self._local.end_of(request.previous_index) or marks.redact_key(request.after)))
         return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering
@@ -207,7 +207,7 @@ class ClusterAdmin(AdminPortService):
         except LookupError as error:
             message = f"this node has no digest of index {request.index}: {error}"
             raise AdminError(errno.ENOENT, "no-digest", message) from error
-        end = marks.shown(digest.end)
+        end = marks.redact_key(digest.end)
         return admin_pb2.DigestReply(index=digest.index, state=digest.state, chain=digest.chain, keys=digest.keys, end=end)
 
     @streaming

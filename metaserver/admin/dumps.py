@@ -136,7 +136,7 @@ class Dumps:
     async def begin(self, leader_state: ElectedState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
         """Create the volume into which a dump is loaded, or resume an unfinished load of the same dump."""
         name = check_volume_name(request.name)
-        op = beginning(name, request.header, request.store, adopt=request.adopt)
+        op = begin_load_op(name, request.header, request.store, adopt=request.adopt)
         result = _require(await leader_state.writes.call(op, by=by), f"volume {name!r}")
         volume = reads.volume(self._txn, result.first)
         _log.info("a volume is being loaded", volume=name, batches=result.count)
@@ -177,7 +177,7 @@ async def reader_output(resources: ServerResources, job: str, module: str, *argu
             while data := await process.read(PIECE_BYTES):
                 stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
                 yield data
-            error_line = await process.complaint()
+            error_line = await process.last_error_line()
             if await process.wait():
                 raise ReaderFailed(error_line)
     except TimeoutError as error:
@@ -185,7 +185,7 @@ async def reader_output(resources: ServerResources, job: str, module: str, *argu
         raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
 
-def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False) -> ops.BeginLoad:
+def begin_load_op(name: str, encoded: bytes, store: str = "", *, adopt: bool = False) -> ops.BeginLoad:
     """The first operation of a load, made from a dump's encoded header. Raises AdminError."""
     try:
         header = decoding.decode(dump_pb2.Header, encoded)
@@ -199,7 +199,7 @@ def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False
             settings["data_access"] = "direct"
     volume_uuid = uuid.uuid4().hex
     filled = json.loads(fill(json.dumps(settings), volume_uuid))
-    # The prefix is unique, so that this volume's objects never collide with those of another volume.
+    # No volume name contains a dot, so this volume's objects never collide with those of another volume.
     text = json.dumps(filled | {"prefix": f"{name}.{volume_uuid[:8]}"})
     origins = [
         LoadOrigin(origin.number, origin.prefix, adopt and not origin.borrowed, origin.last, origin.uuid)

@@ -35,7 +35,7 @@ _RULES: Final = [
 async def collect(
     resources: ServerResources, leader_state: ElectedState | None, volumes: Sequence[Volume]
 ) -> admin_pb2.Evidence:
-    evidence = resources.vitals.described()
+    evidence = resources.vitals.evidence()
     evidence.leader_silent_s = resources.replicator.alone_s()
     with contextlib.suppress(OSError):  # the disk probe reports disk errors
         evidence.disk_full = bool(resources.pressure.full) or space.room_bytes(resources) < resources.config.reserve_bytes

@@ -143,8 +143,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         else:
             reply = await inner(request, call)
             require_unmoved()
-            if RULES[method].shows and (downlinks := self._leadership.downlinks()) is not None:
-                await downlinks.applied()
+            if RULES[method].awaits_proxies and (downlinks := self._leadership.downlinks()) is not None:
+                await downlinks.wait_until_applied()
             if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
                 hide(reply)
             await call.send(handler.response_serializer(reply))

@@ -58,7 +58,7 @@ class GrantAdmin(AdminPortService):
     async def ListGrants(self, request: admin_pb2.ListGrantsRequest, context: object) -> admin_pb2.ListGrantsReply:
         await self._read_barrier()
         if not request.name:
-            return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.every(self._txn)))
+            return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.all_grants(self._txn)))
         leader_state = self._leader_state()
         sessions = [session for session in leader_state.sessions if RemoteCaller(session.identity).name == request.name]
         return admin_pb2.ListGrantsReply(
@@ -138,7 +138,7 @@ class GrantAdmin(AdminPortService):
         return admin_pb2.ReleaseBallastReply(was_full=was_full)
 
     async def _unconfirmed(self) -> str:
-        """Wait until the other Raft groups have the change. Returns a message if some do not."""
+        """Wait until the other Raft groups have confirmed the change. Return a warning if some have not, or else ""."""
         if not catalog.exists(self._txn):
             return ""
         missing = [group.number for group in catalog.groups(self._txn)[1:]]
@@ -202,7 +202,7 @@ class GrantAdmin(AdminPortService):
         return grant.role is Role.ADMIN and not ended and not grant.name.startswith(NODE)
 
     def _require_other_admin(self, name: str) -> None:
-        if not any(self._is_active_admin(grant) and grant.name != name for grant in grant_table.every(self._txn)):
+        if not any(self._is_active_admin(grant) and grant.name != name for grant in grant_table.all_grants(self._txn)):
             message = (
                 f"{name} is the last administrator; add another one first. With --force, only the certificates of the nodes "
                 "can administer the cluster"

@@ -26,8 +26,8 @@ from keelfs.protos import admin_pb2
 _log = get_logger(__name__)
 
 _PORT_MAX: Final = 65535
-#: The operations that create the catalog. The first group must be confined to its own numbers before another group allocates
-#: any.
+#: The operations that create the catalog. The first group must be confined to its own number ranges before another group
+#: allocates any numbers.
 _CREATE_CATALOG: Final[tuple[ops.Op, ...]] = (ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", False))
 
 

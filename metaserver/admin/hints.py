@@ -12,7 +12,7 @@ from keelfs.base.wording import size_text
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.metaserver.activity.claims import KubernetesMark
-from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, TallySummary, mean_s
+from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, MountGauges, TallySummary, mean_s
 from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.metaserver.lease.table import SLOW_RECALL_S
 from keelfs.metaserver.serving.leader_activity import ProcessLoad
@@ -34,7 +34,7 @@ class MountView(NamedTuple):
     """A mount as the leader sees it at `now_s`. `version` and `ttl_s` are the leader's."""
 
     session: LiveSession
-    moment: Moment
+    moment: MountGauges
     recent: TallySummary
     now_s: float
     version: str
@@ -289,7 +289,7 @@ def _directory(ino: int, path: bytes) -> str:
     return f"directory {path.decode('utf-8', 'backslashreplace')}" if path else f"directory with inode {ino}"
 
 
-def _home(directory: Directory) -> str:
+def _claim_or_volume(directory: Directory) -> str:
     if directory.claim:
         return f"claim {directory.claim}"
     return f"PersistentVolume {directory.persistent_volume}" if directory.persistent_volume else f"volume {directory.volume}"
@@ -301,7 +301,7 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
         Hint(
             cause="contended-directory",
             text=(
-                f"The {_directory(directory.ino, directory.path)} in {_home(directory)} "
+                f"The {_directory(directory.ino, directory.path)} in {_claim_or_volume(directory)} "
                 f"is changed by {directory.mounts} mounts."
             ),
             advice="This is fine for a checkpoint; if the mounts write many small files, give each a directory of its own.",

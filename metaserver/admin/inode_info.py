@@ -69,7 +69,7 @@ async def described(
 async def _paths(txn: ReadTxn, ino: int, scope: GrantScope | None) -> list[bytes]:
     paths: list[bytes] = []
     async for path in paced(inode_paths.search(txn, ino, PATHS_SHOWN_MAX)):
-        if path is not None and (scope is None or scope.lists(path)):
+        if path is not None and (scope is None or scope.can_list_path(path)):
             paths.append(path)
             if sum(map(len, paths)) > PATHS_BYTES_MAX:
                 break
@@ -92,7 +92,9 @@ async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inod
                 return
             chunk = reply.chunks.add(index=index)
             async for extent in paced(chunk_extents):
-                objects = [] if extent.inline or extent.slice == ZEROS else object_keys(*named(volume, extent), block_bytes)
+                objects = (
+                    [] if extent.inline or extent.slice == ZEROS else object_keys(*locate_extent(volume, extent), block_bytes)
+                )
                 row = chunk.extents.add(
                     pos=extent.pos,
                     len=extent.length,
@@ -126,7 +128,7 @@ async def _add_classes(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Ino
     reply.classes.extend(admin_pb2.ClassInfo(name=name, state=state, bytes=size) for (name, state), size in sizes.items())
 
 
-def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
+def locate_extent(volume: Volume, extent: Extent) -> tuple[str, Extent]:
     """Return the prefix of an extent's objects, and the extent with its slice number under that prefix.
 
     The number differs for a slice that was loaded from a dump (docs/operations/dumps.md).

@@ -79,7 +79,7 @@ async def described(
     for start in range(0, len(attached), _PAGE):
         page = admin_pb2.JunctionPage()
         for target, ino in attached[start : start + _PAGE]:
-            if scope is None or not scope.limits_users or scope.lists(paths[ino]):
+            if scope is None or not scope.limits_users or scope.can_list_path(paths[ino]):
                 page.junctions.add(path=paths[ino], target=target)
         yield page
         await asyncio.sleep(0)

@@ -49,7 +49,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def Status(self, request: changelog_pb2.MirrorStatusRequest, context: object) -> changelog_pb2.MirrorStatusReply:
         if succession.pause(self._txn) is not None:
-            await self._read_barrier()  # the mirror takes over on this answer, so a deposed leader must not give it
+            await self._read_barrier()  # the mirror takes over based on this reply, so a deposed leader must not send it
         leader_state, mirror_info = self._leader_state(), mirror.find(self._txn)
         if not isinstance(leader_state, MirrorState) or mirror_info is None or succession.pause(self._txn) is not None:
             return self._status_of_owner(leader_state)
@@ -75,7 +75,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if fence is not None:
             reply.handing_over = bool(fence.former_store)
             reply.replaced_by, reply.replaced_by_cluster = fence.source, fence.cluster
-            # A cluster that took its data back from this one has nothing that this one wrote.
+            # If the former source took its data back, it has none of the changes that this cluster made.
             took_back = (
                 predecessor is not None and predecessor.cluster == fence.cluster and not (fence.index or reply.handing_over)
             )
@@ -86,7 +86,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
         leader_state, mirror_info = self._leader_state(), mirror.find(self._txn)
         if mirror_info is None or not isinstance(leader_state, MirrorState) or succession.pause(self._txn) is not None:
-            backups_pending = leader_state.owns_data() and mirror.backups_belong_in(self._txn)
+            backups_pending = leader_state.owns_data() and mirror.intended_backup_store(self._txn)
             if backups_pending and (predecessor := succession.predecessor(self._txn)):
                 # Already promoted. Report success, so that a repeated command continues with its remaining steps.
                 return changelog_pb2.PromoteReply(index=predecessor.index, epoch=predecessor.epoch)
@@ -120,13 +120,13 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 mirror_info.digest,
                 spread=distances.spread(),
             )
-            result = await leader_state.writes.call(mirror.moving_in(mirror_info, end), by=call.identity)
+            result = await leader_state.writes.call(mirror.with_own_store(mirror_info, end), by=call.identity)
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
         _log.warning(
             "this cluster has replaced its source", source=mirror_info.source, index=mirror_info.index, complete=complete
         )
-        # The caller adopts the objects next, which the mirror's leadership would refuse. Wait until it is replaced.
+        # The caller adopts the objects next, which a mirror's leader would refuse. So wait until this node leads as the owner.
         await self._leadership.settled()
         return changelog_pb2.PromoteReply(index=mirror_info.index, epoch=result.first, complete=complete)
 
@@ -158,10 +158,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return changelog_pb2.FollowOwnerReply(index=mirror_info.index)  # it follows that cluster already
         positions.check(self._resources.cluster_id(), request.source)
         try:
-            if not request.cluster and await new_source.is_at(self._resources, mirror_info.cluster, request.source):
+            if not request.cluster and await new_source.answers_at(self._resources, mirror_info.cluster, request.source):
                 await new_source.relocate(self._resources, mirror_info.cluster, request.source)
                 return changelog_pb2.FollowOwnerReply(index=mirror_info.index)
-            index = await new_source.turn(self._resources, leader_state.follower.proposing, request.source)
+            index = await new_source.switch_source(self._resources, leader_state.follower.proposing, request.source)
         except CallFailed as error:
             raise AdminError(
                 errno.EAGAIN, "unreachable", f"the cluster at {request.source} cannot be asked: {error}"
@@ -185,7 +185,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     def _lag_s(self, follower: Follower) -> int:
         """How many seconds this mirror is behind its source; 0 when the source cannot be reached."""
-        index, now_ns = mirror.needs(self._txn)
+        index, now_ns = mirror.complete_up_to(self._txn)
         report = follower.source_report
         return 0 if report.trouble or report.index <= index else (report.now_ns - now_ns) // 10**9
 
@@ -244,7 +244,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     def _has_all(self) -> bool:
         """Whether everything applied is complete here, including file data."""
         mirror_info = mirror.find(self._txn)
-        return mirror_info is None or mirror.needs(self._txn)[0] >= mirror_info.index
+        return mirror_info is None or mirror.complete_up_to(self._txn)[0] >= mirror_info.index
 
     # --- a mirror's own store, and the process that fills it ---
 
@@ -277,7 +277,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
         leader_state = None if mirror.find(self._txn) is not None else self._leader_state()
-        mirrors = leader_state.followed_by.described() if isinstance(leader_state, LeaderState) else ()
+        mirrors = leader_state.followed_by.statuses() if isinstance(leader_state, LeaderState) else ()
         return changelog_pb2.ListMirrorsReply(mirrors=mirrors)
 
     @answering
@@ -317,7 +317,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if not request.node or call.grants[0].mode is not Mode.READ_WRITE:
             request.node = call.identity
         if isinstance(leader_state, MirrorState):
-            return await leader_state.reports.pass_on(request)
+            return await leader_state.reports.forward_report(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
         holdings = positions.holdings_in(request)
         is_current = await leader_state.followed_by.report(

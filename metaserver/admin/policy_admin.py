@@ -72,7 +72,7 @@ class PolicyAdmin(AdminPortService):
             call.require_grants()
             current_ino = self._target_to_change(request.volume, request.path, call).inode.ino
             if current_ino != inode.ino or request.ino not in (0, inode.ino):
-                raise FsError(errno.ESTALE, "the path now leads to another directory; repeat the command")
+                raise FsError(errno.ESTALE, "the path now resolves to another directory; repeat the command")
             require_success(await leader_state.writes.call(ops.SetPolicy(inode.ino, text), by=call.identity))
         return policy_pb2.SetPolicyReply()
 
@@ -110,7 +110,7 @@ class PolicyAdmin(AdminPortService):
         nested = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
         preview = PolicyPreview(txn, request, self._resources.cutoffs(inode.volume), target.scope, self._walk_turns)
         for root in nearest if is_change else nearest + nested:
-            if policy_index.live_above(txn, inode.volume, root.top.ino):  # it may have been removed meanwhile
+            if policy_index.live_ancestors(txn, inode.volume, root.top.ino):  # it may have been removed meanwhile
                 async for page in preview.pages(*root):
                     yield page
         yield policy_pb2.PreviewPage(
@@ -129,7 +129,7 @@ class PolicyAdmin(AdminPortService):
         existing = [ino async for ino in paced(policy_index.of_volume(self._txn, volume))]
         limit = POLICIES_MAX
         if scope is not None and len(existing) >= limit // 2:
-            ancestries = (policy_index.live_above(self._txn, volume, ino) for ino in existing)
+            ancestries = (policy_index.live_ancestors(self._txn, volume, ino) for ino in existing)
             others = [
                 1
                 async for ancestry in paced(ancestries, turns=self._walk_turns)
@@ -192,13 +192,13 @@ class PolicyAdmin(AdminPortService):
     async def _inside(self, top: Inode, directories: Iterable[int]) -> list[int]:
         """Return the `directories` that are at or below `top`."""
         steps = paced(directories, turns=self._walk_turns)
-        return [ino async for ino in steps if top.ino in policy_index.live_above(self._txn, top.volume, ino)]
+        return [ino async for ino in steps if top.ino in policy_index.live_ancestors(self._txn, top.volume, ino)]
 
     async def _visible(self, directories: list[int], scope: GrantScope | None) -> list[_PolicyRoot]:
         """Return the policies of `directories`, leaving out directories that the caller could not find by listing."""
         roots = []
         async for ino, path in paced((await DirectoryPaths(self._txn).of(directories)).items(), turns=self._walk_turns):
-            top = footprint.find(self._txn, ino) if scope is None or (path and scope.lists(path)) else None
+            top = footprint.find(self._txn, ino) if scope is None or (path and scope.can_list_path(path)) else None
             if top is not None and (policy := rules.of(self._txn, top)) is not None:
                 roots.append(_PolicyRoot(top, path or b"(inode %d)" % ino, policy))
         return roots
@@ -233,7 +233,7 @@ def _may_change_below(scope: GrantScope, parent: int) -> bool:
 
 def _nearest(txn: ReadTxn, target: _Target) -> list[_PolicyRoot]:
     """Return a list with the policy that applies at the target, or an empty list."""
-    above = policy_index.live_above(txn, target.inode.volume, target.directory)
+    above = policy_index.live_ancestors(txn, target.inode.volume, target.directory)
     for up, ino in enumerate(above, 1):
         if (policy := rules.of(txn, top := reads.getattr(txn, ino))) is not None:
             depth = len(above) - up

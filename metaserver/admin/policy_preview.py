@@ -69,7 +69,7 @@ class PolicyPreview:
     ) -> Iterator[policy_pb2.DueFile | None]:
         def note_refusal(entry: WalkedEntry, refusal: Refusal) -> None:
             is_requested = all(name == component for name, component in zip(entry.path.split(b"/"), below, strict=False))
-            if is_requested and (self._scope is None or self._scope.lists(prefix + entry.path)):
+            if is_requested and (self._scope is None or self._scope.can_list_path(prefix + entry.path)):
                 self.refused.add(entry, refusal, prefix)
 
         request, cutoffs = self._request, self._cutoffs.later(self._request.within_s * 10**9)
@@ -80,7 +80,7 @@ class PolicyPreview:
             if match is None or not self._should_list(match):
                 continue
             inode, path = match.entry.inode, prefix + match.entry.path
-            if self._scope is not None and not self._scope.lists(path):
+            if self._scope is not None and not self._scope.can_list_path(path):
                 continue
             size = match.unit.size if match.unit and inode.is_dir else inode.size
             if (total := self.totals.get(match.rule.text)) is not None:

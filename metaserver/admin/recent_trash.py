@@ -26,7 +26,7 @@ _STEP: Final = 500
 _LEVELS: Final = 3
 
 
-class _Removal(NamedTuple):
+class _DirEntry(NamedTuple):
     cookie: int
     ino: int
     name: bytes
@@ -56,7 +56,7 @@ async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashReque
     return reply
 
 
-def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Removal, owner: _Removal, entry: _Removal) -> bool:
+def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _DirEntry, owner: _DirEntry, entry: _DirEntry) -> bool:
     """Add an entry of the trash to the reply. False if it has been deleted meanwhile."""
     inode = find(txn, entry.ino)
     if inode is not None:
@@ -78,9 +78,10 @@ def _is_removed(txn: ReadTxn, directory: int) -> bool:
     return parent is not None and bool(parent.flags & TRASH)
 
 
-def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_Removal, ...]]:
-    """Walk backwards from the position `start`, and yield each entry `levels` deep as a tuple that begins with its
-    ancestors.
+def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_DirEntry, ...]]:
+    """Yield the entries that are `levels` deep, going backwards from the position `start`.
+
+    Each is yielded as a tuple of its ancestors and itself.
     """
     for entry in _backwards(txn, directory, start[0] if start else None):
         if levels == 1:
@@ -91,7 +92,7 @@ def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> It
                 yield (entry, *below)
 
 
-def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Removal]:
+def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_DirEntry]:
     """Yield a directory's entries backwards. Scans go only forwards, so this reads one range of cookies at a time."""
     inode = find(txn, directory)
     end = 0
@@ -104,5 +105,5 @@ def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Remo
             if (cookie := keys.number_at(key, 9)) >= top:
                 break
             ino, _, name = codec.decode_listing(value)
-            removals.append(_Removal(cookie, ino, name))
+            removals.append(_DirEntry(cookie, ino, name))
         yield from reversed(removals)

@@ -73,7 +73,7 @@ async def _replies(resources: ServerResources, handler: Any, kind: type[Message]
         raise
     except Exception as error:  # as at the admin port, a bug fails only this call
         _log.exception("a session's call failed", request=kind.__name__)
-        raise FsError(errno.EIO, "the call met a bug in the server; ask an administrator to report its log") from error
+        raise FsError(errno.EIO, "the call hit a bug in the server; ask an administrator to report its log") from error
 
 
 def _sees_owners(policy: Policy, permit: Permit) -> bool:

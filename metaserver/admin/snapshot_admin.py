@@ -70,9 +70,9 @@ async def change(
     op: ops.Op
     if kind == "create_snapshot":
         if message.ino != directory.ino:
-            raise FsError(errno.ESTALE, "the path now leads to another directory")
+            raise FsError(errno.ESTALE, "the path now resolves to another directory")
         op = ops.CreateSnapshot(directory.ino, message.name, wire.decode_cred(message.cred), message.path)
-        await leader_state.leases.reported(directory.volume, [directory.ino])
+        await leader_state.leases.await_reports(directory.volume, [directory.ino])
     else:
         snapshot = catalog.by_number(txn, directory.volume, message.number)
         if snapshot is None or (snapshot.directory, snapshot.scope) != (directory.ino, catalog.Scope.USER):
@@ -91,7 +91,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
     command = (*PYTHON, "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
         if await process.wait():  # its few lines of output fit into the pipes
-            raise FsError(errno.EIO, (await process.complaint()).removeprefix("keelfs: "))
+            raise FsError(errno.EIO, (await process.last_error_line()).removeprefix("keelfs: "))
         return await process.read(16384)
 
 

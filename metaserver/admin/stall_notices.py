@@ -39,4 +39,4 @@ async def _notify(config: ServerConfig, member: Member, stall: admin_pb2.Stall) 
             reason = str(error)
         else:
             return
-    _log.warning("a node could not be told of a stall", node=member.name, why=reason)
+    _log.warning("a node could not be notified of a stall", node=member.name, why=reason)

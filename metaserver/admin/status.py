@@ -123,8 +123,8 @@ def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> l
         if mirror.find(resources.store) is not None:
             return []
         if isinstance(leader_state, LeaderState):
-            return list(leader_state.followed_by.described())
-        return list(known_mirrors.described_from_state(resources.store, resources.last_record()))
+            return list(leader_state.followed_by.statuses())
+        return list(known_mirrors.statuses_from_state(resources.store, resources.last_record()))
     except CorruptState:
         return []
 
@@ -171,7 +171,7 @@ async def reply(
         cas_trusted=tls_status.ca_names if tls_status is not None else (),
         **_certificate(tls_status.own if tls_status is not None else None),
         refusals=resources.policy.refusals,
-        stalls=resources.stalls.listed(),
+        stalls=resources.stalls.recent_stalls(),
         group=resources.config.group if referrals.has_groups(resources) else 0,
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
         mirrors=_mirrors(resources, leader_state),
@@ -204,7 +204,7 @@ async def _add_failing_jobs(
     for volume in volumes:
         if overdue := leader_state.overdue_schedules.get(volume.id):
             ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
-            status.schedules_overdue.append(await sentence("snapshot schedule", volume, ino, len(overdue), first.why))
+            status.schedules_overdue.append(await sentence("snapshot schedule", volume, ino, len(overdue), first.reason))
         if failing := leader_state.failing_policies(volume.id):
             ino, reason = min(failing.items())
             status.policies_failing.append(await sentence("policy", volume, ino, len(failing), reason))
@@ -280,7 +280,7 @@ async def sessions(
             identity=session.identity,
             client=session.client,
             volume=names.get(session.volume, str(session.volume)),
-            claim=claims.marked(txn, session.root).claim,
+            claim=claims.mark_of(txn, session.root).claim,
             connected=session.stream is not None,
             proxy=session.stream.proxy if session.stream is not None else "",
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),

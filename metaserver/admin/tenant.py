@@ -43,7 +43,7 @@ class GrantScope:
         """Whether permissions can hide a part of the directory."""
         return bool(self.grant.users) and 0 not in self.grant.users
 
-    def lists(self, path: bytes) -> bool:
+    def can_list_path(self, path: bytes) -> bool:
         """Whether the grant's users could find this path by listing directories."""
         if not self.grant.covers(self.volume, path):
             return False
@@ -189,7 +189,7 @@ class Tenant:
         return [account for account in directories if any(subtree.may_enter(account.number) for subtree in subtrees)]
 
     def remover(self, request: admin_pb2.RemoveTreeRequest, claimed: Cred) -> Cred:
-        """Check a request to remove a tree, and return the user who does it."""
+        """Check a request to remove a tree, and return the credentials with which it is removed."""
         volume, parent_path = request.volume, request.path.strip(b"/").rpartition(b"/")[0]
         writer = self._restricted_to(
             "to remove this path", lambda grant: grant.mode is Mode.READ_WRITE and grant.covers(volume, parent_path)

@@ -34,7 +34,7 @@ MOVES_MAX: Final = 1000
 
 
 def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
-    """The user who removes the tree. Raises AdminError, Denied and FsError."""
+    """Authorize a removal, and return the credentials with which it runs. Raises AdminError, Denied and FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.groups) > wire.GROUPS_MAX:
         raise AdminError(errno.ENAMETOOLONG, "bad-path", "the path is too long, or there are too many groups")
     claimed = ops.Cred(request.uid, request.gid, tuple(request.groups))
@@ -52,7 +52,7 @@ async def remove_tree(
     parent = reads.at_path(txn, volume.root, parent_path)
     inode = reads.lookup(txn, parent.ino, name)
     if request.ino and request.ino != inode.ino:
-        raise FsError(errno.ESTALE, "the path now leads to another file or directory")
+        raise FsError(errno.ESTALE, "the path now resolves to another file or directory")
     account = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
     if account is not None and (attached := await anext(junction_admin.below(txn, volume.id, inode.ino), None)):
         raise FsError(errno.EBUSY, f"volume {attached[0]!r} is attached in this tree; detach it with `keelfs volume detach`")

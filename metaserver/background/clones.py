@@ -59,7 +59,7 @@ CLONES_MAX: Final = 4
 #: Limits of one step.
 STEP_PIECES: Final = 128
 STEP_BYTES: Final = 512 << 10
-#: How often a clone is tried. The source file may be moved out of its directory just before the snapshot is taken.
+#: How many times a clone is tried. The source file may be moved out of its directory just before the snapshot is taken.
 _ATTEMPTS: Final = 3
 _PARENTS_MAX: Final = 4  # how many directories of a hard-linked file have their barriers compared
 RETRY_S: Final = 1.0
@@ -180,7 +180,7 @@ class Clones:
             await self._drop(key)
         self._cleared.set()
 
-    def give_up(self, volume: int) -> None:
+    def cancel_volume(self, volume: int) -> None:
         """Cancel the clones of a volume that a move has frozen. Their clients send them again."""
         for clone in [clone for clone in self._under_way.values() if clone.volume == volume]:
             clone.answer(VolumeFrozen())
@@ -265,7 +265,7 @@ class Clones:
 
     async def _require_space(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
         total = Cost(0)
-        async for size in paced(clone_admission.exact(source.pieces(cred))):
+        async for size in paced(clone_admission.exact_costs(source.pieces(cred))):
             source.top()
             total = size
         clone_admission.require_volume(self._txn, clone.volume, total)
@@ -278,7 +278,7 @@ class Clones:
         def is_archived(chunk: bytes) -> bool:
             return has_classes and any(slice_classes.is_archived(self._txn, stored.slice) for stored in extents.slices(chunk))
 
-        source_barriers = _barriers_left(self._txn, source, op)
+        source_barriers = _source_barriers(self._txn, source, op)
         walk = clone_walk.pieces(Paged(source.view), source.top(), op.cred, source_barriers, losses, is_archived)
         used = 0
         while True:
@@ -321,7 +321,7 @@ class Clones:
                 await asyncio.sleep(RETRY_S)
 
 
-def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permissions]:
+def _source_barriers(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permissions]:
     """Return the barriers above a source, both inside its snapshot and on the path to the snapshot.
 
     For a file with several names, the directory with the fewest barriers counts.
@@ -332,18 +332,18 @@ def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permiss
         return []
     root, live = load_volume(txn, top.volume).root, footprint.find(txn, snapshot.directory)
     if live is not None and live.nlink and (live.parent or live.ino == root):
-        outside = list(barriers.way_up(txn, live.ino, root))
+        outside = list(barriers.walk_up(txn, live.ino, root))
     else:
         outside = [footprint.find(txn, ino) for ino in snapshot.above]
-    target = list(barriers.way_up(txn, op.parent, root))
+    target = list(barriers.walk_up(txn, op.parent, root))
     if top.ino == snapshot.directory:
         return barriers.between(txn, outside, target, op.cred.uid)
     candidates = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
     if snapshot.scope is Scope.USER:
-        inside = ([*barriers.way_up(view, parent, snapshot.directory)] for parent in candidates)
+        inside = ([*barriers.walk_up(view, parent, snapshot.directory)] for parent in candidates)
         paths = [path + outside for path in inside if path[-1] is not None] or [[None]]
     else:  # the snapshot covers only one of a live file's directories
-        paths = [[*barriers.way_up(txn, parent, root)] for parent in candidates]
+        paths = [[*barriers.walk_up(txn, parent, root)] for parent in candidates]
     return min((barriers.between(txn, path, target, op.cred.uid) for path in paths), key=len)
 
 

@@ -38,6 +38,8 @@ _GROWING: Final = {op for op in types_that(Does.MAKE_INODE | Does.COPY_TREE | Do
 
 
 class Victim(NamedTuple):
+    """A trash entry to evict. `turn` is its position in the order of eviction, oldest first."""
+
     turn: int
     ino: Ino
 
@@ -77,7 +79,7 @@ class Evictions:
         op = item.op
         if isinstance(op, ops.SetQuota):
             is_tree = op.kind == ops.QUOTA_DIRECTORY
-            self.again(keys.tree(op.number) if is_tree else keys.owner(op.volume, OWNERS[op.kind], op.number), op.volume)
+            self.recheck(keys.tree(op.number) if is_tree else keys.owner(op.volume, OWNERS[op.kind], op.number), op.volume)
             return
         self._surveyed_s = -math.inf
         self._has_work.set()
@@ -114,14 +116,14 @@ class Evictions:
         self._accounts, self._volumes = {}, set()
         return accounts
 
-    def again(self, account: bytes, volume: int) -> None:
+    def recheck(self, account: bytes, volume: int) -> None:
         """Check the account again in the next round."""
         if account[:1] != keys.LEDGER:
             self._accounts[account] = volume
         self._volumes.add(volume)
         self._has_work.set()
 
-    def later(self, account: bytes, volume: int) -> None:
+    def recheck_later(self, account: bytes, volume: int) -> None:
         """Check the account again after _LATER_S."""
         if not self._later:
             asyncio.get_running_loop().call_later(_LATER_S, self._resume)
@@ -129,7 +131,7 @@ class Evictions:
 
     def _resume(self) -> None:
         while self._later:
-            self.again(*self._later.popitem())
+            self.recheck(*self._later.popitem())
 
     def backlog(self, account: bytes, volume: int) -> int:
         """The most inodes that an account may have to evict; 0 if it is within its limits. Raises CorruptState."""
@@ -151,7 +153,7 @@ class Evictions:
                 break
         return victims
 
-    def evicted(self, account: bytes, last: Victim) -> None:
+    def note_evicted(self, account: bytes, last: Victim) -> None:
         self._evicted[account] = last.turn
 
     def _excess(self, account: bytes, volume: int) -> Usage:
@@ -163,9 +165,8 @@ class Evictions:
             else:
                 self._bounded.discard(volume)
             waiting = islice(chain(self._accounts.items(), self._later.items()), _PAGE)
-            busy = {
-                key for key, key_volume in waiting if key_volume == volume and key != account
-            }  # these evict their own excess
+            # These accounts are about to evict their own excess, so it does not count against the volume.
+            busy = {key for key, key_volume in waiting if key_volume == volume and key != account}
             for leaving in (budget.other, *[self._excess(key, volume) for key in busy]):
                 used = budgets.plus(used, leaving, -1)
             return budgets.excess(used, settings.capacity)

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
@@ -76,14 +76,14 @@ def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
-def hard_ratio(account: KeptAccount) -> float:
+def hard_ratio(account: AccountRecord) -> float:
     """The share of its hard limits that an account uses, 0 to 1."""
     if (limits := account.limits) is None:
         return 0.0
     return _ratio((account.bytes, limits.bytes), (account.files + account.dirs, limits.inodes_max)) or 0.0
 
 
-def _any_ratio(account: KeptAccount) -> float | None:
+def _any_ratio(account: AccountRecord) -> float | None:
     """The share of its limits that an account uses. A soft limit counts only if there is no hard one."""
     if (limits := account.limits) is None:
         return None
@@ -123,10 +123,10 @@ class LimitSurvey:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            await self.look()
+            await self.run_once()
             await asyncio.sleep(max(INTERVAL_S, PAUSE_FACTOR * (loop.time() - began_s)))
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Survey all accounts."""
         exceeded: dict[tuple[int, int, int], bytes] = {}
         fullest: dict[int, Sequence[Fullest]] = {}
@@ -176,11 +176,11 @@ class LimitSurvey:
                     )
         if changes == self._reservations.changes:
             if not limits_bytes:
-                self._reservations.no_account_limits_bytes(volume.id)
+                self._reservations.record_no_byte_limits(volume.id)
             if not limits_owners:
                 self._reservations.owners_unlimited.add(volume.id)
             if not limited:
-                self._reservations.no_account_limits(volume.id)
+                self._reservations.record_no_limits(volume.id)
         return list(fullest.values())
 
     def fullest(self, volume: int) -> Sequence[Fullest]:
@@ -197,5 +197,5 @@ class LimitSurvey:
             except (FsError, AdminError, CorruptState):
                 continue  # removed since the survey, or damaged
             if account.held.since_ns:
-                quotas.append(quota_accounts.described(self._txn, volume, account, self._time.steady_ns(), path))
+                quotas.append(quota_accounts.to_message(self._txn, volume, account, self._time.steady_ns(), path))
         return quotas

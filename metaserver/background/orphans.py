@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from keelfs.base.events import News
+from keelfs.base.events import Notifier
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads, volumes
@@ -51,7 +51,7 @@ class Orphans:
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became reapable
         self._reaping: set[int] = set()  # orphans in a proposed Reap that may not be fully removed yet
         self._grace = True
-        self._grace_ended = News()
+        self._grace_ended = Notifier()
         self._wake = asyncio.Event()
 
     @property
@@ -83,7 +83,7 @@ class Orphans:
         if not self._grace:
             return
         self._grace = False
-        self._grace_ended.tell()
+        self._grace_ended.notify_all()
         for ino in sorted(self._orphans):
             self.freed(ino)
 

@@ -65,10 +65,10 @@ class OverheadSurvey:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            await self.look()
+            await self.run_once()
             await asyncio.sleep(max(INTERVAL_S, _PAUSE_FACTOR * (loop.time() - began_s)))
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Survey all volumes."""
         overheads = []
         async for volume in paced(list(reads.volumes(self._txn))):

@@ -1,4 +1,4 @@
-"""Charges a file's new size to its remaining directories, if it has hard links in very many (core/ops/recharge.py).
+"""Finishes charging a file's new size to its directories, if it has hard links in very many (core/ops/recharge.py).
 
 The backlogs are in the state, so a new leader continues them. The files take turns, one step each.
 """
@@ -61,7 +61,7 @@ async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: Backgro
     displaced = headroom.displaced(scope, cost_bytes)
     headroom.count_change(scope, cost_bytes, 1)
     try:
-        await leases.answered([(session, EVERYTHING) for session in displaced])
+        await leases.await_recalls([(session, EVERYTHING) for session in displaced])
         async with share.step(1):
             return not (await writes.call(ops.Recharge(ino), overtakes=True)).errno
     finally:

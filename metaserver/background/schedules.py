@@ -50,7 +50,7 @@ class Overdue(NamedTuple):
 
     since_ns: int
     retry_ns: int
-    why: str
+    reason: str
 
 
 def _creator(value: bytes) -> int:
@@ -101,7 +101,7 @@ class Schedules:
             await asyncio.sleep(PAUSE_S)
         self.overdue = overdue
         for volume, ino in failed.items():
-            count, reason = len(overdue[volume]), overdue[volume][ino].why
+            count, reason = len(overdue[volume]), overdue[volume][ino].reason
             _log.warning("snapshot schedules failed; retrying later", volume=volume, count=count, ino=ino, reason=reason)
         await self._expire_undo_snapshots()
 
@@ -149,7 +149,7 @@ class Schedules:
             await self._delete(volume.id, number)
         if not due.create or not await self._is_reachable(volume, ino):
             return
-        await self._leases.reported(volume.id, [ino])
+        await self._leases.await_reports(volume.id, [ino])
         path = await self._path(volume, ino, existing[-1].path if existing else b"")
         for period, name in due.create.items():
             if await self._is_reachable(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:

@@ -26,7 +26,7 @@ INTERVAL_S: Final = 0.5
 _BYTES_PER_INODE: Final = 4096
 
 
-async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
+async def retained_usage(txn: ReadTxn, volume: int = 0) -> Usage:
     """Return the space that the snapshots of `volume` (0 for all volumes) keep.
 
     This includes deleted snapshots, but not those with a damaged record.
@@ -45,7 +45,7 @@ async def protect_reserve(txn: ReadTxn, writes: Writes, available_bytes: Callabl
         if writes.space_short is None:
             allowed, writes.may_save = None, True
         else:
-            saved = (await kept(txn)).inodes
+            saved = (await retained_usage(txn)).inodes
             if allowed is None:
                 allowed = saved + available_bytes() // _BYTES_PER_INODE
             writes.may_save = saved <= allowed

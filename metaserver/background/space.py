@@ -83,7 +83,7 @@ class SpaceWatch:
         self._reserve_bytes = resources.config.reserve_bytes
         self.reason: str | None = None
 
-    def look(self) -> bool:
+    def check(self) -> bool:
         """Check the space. Returns whether `reason` has changed."""
         reason = self._shortage()
         if reason is not None and self.reason is None:

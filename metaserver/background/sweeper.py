@@ -87,7 +87,7 @@ class Sweeper:
         """Whether the inode is being removed, and can no longer be opened."""
         if inode.ino in self._victims:
             return True
-        return self._volume == inode.volume and bool(tree_removal.among(self._txn, inode.volume, (inode.ino,)))
+        return self._volume == inode.volume and bool(tree_removal.detached_among(self._txn, inode.volume, (inode.ino,)))
 
     async def run(self) -> None:
         """Sweep until cancelled."""
@@ -106,7 +106,7 @@ class Sweeper:
                     if backlog := evictions.backlog(account, volume):
                         async with self._share.step(backlog):
                             if await self._evict(account, volume):
-                                evictions.again(account, volume)
+                                evictions.recheck(account, volume)
                 except (CorruptState, ReplicationError) as error:
                     _log.warning("evicting from the trash is delayed", volume=volume, reason=str(error))
 
@@ -125,7 +125,7 @@ class Sweeper:
             takewhile(lambda victim: open_files.count_of_inode(victim.ino) or not open_files.held(victim.ino), victims)
         )
         if not evictable:
-            self._evictions.later(account, volume)
+            self._evictions.recheck_later(account, volume)
             return False
         self._victims = tuple([victim.ino for victim in evictable])
         open_inodes = tuple(filter(open_files.held, self._victims))
@@ -137,7 +137,7 @@ class Sweeper:
             self._victims = ()
         if result.errno:
             return False
-        self._evictions.evicted(account, evictable[result.count - 1])
+        self._evictions.note_evicted(account, evictable[result.count - 1])
         self.removed += result.count
         if next(tree_removal.of_volume(txn, volume), None) is not None:
             self._wake.set()
@@ -195,5 +195,5 @@ class Sweeper:
         """The open inodes in trees that are being removed; None if too many files are open to check."""
         if len(self._open_files) > HELD_MAX:
             return None
-        inodes = tree_removal.among(self._txn, self._volume, self._open_files.inodes())
+        inodes = tree_removal.detached_among(self._txn, self._volume, self._open_files.inodes())
         return None if inodes is None else tuple(map(Ino, inodes))

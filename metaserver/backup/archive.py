@@ -484,9 +484,7 @@ class Archive:
         raise ArchiveDamaged(f"{name} in {self.store.url} is damaged, or was not written with this recovery key")
 
     def _get_all(self, names: Iterable[str], kind: type[_M]) -> Iterator[_M]:
-        """Yield the objects' messages in order. Several are fetched at once, because a log may have thousands of
-        small objects.
-        """
+        """Yield the objects' messages in order, fetching several at once because a log may have thousands of small objects."""
         ahead: deque[Future[_M]] = deque()
         with ThreadPoolExecutor(_READ_AHEAD, "archive") as threads:
             for name in names:

@@ -33,7 +33,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 from keelfs.base.errors import ClientError
-from keelfs.base.events import News
+from keelfs.base.events import Notifier
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
@@ -160,7 +160,7 @@ class Archiver:
         self._resources = resources
         self._txn = resources.store
         self._clock = resources.clock
-        self._news = News()
+        self._news = Notifier()
         self._settings = BackupSettings()  # the settings under which `timeline` was opened
         self._needed_index = resources.last_record()  # the newest record that a restore needs
         # The archive has all records up to this index, and up to this steady time.
@@ -243,7 +243,7 @@ class Archiver:
         self._needed_index = self._txn.index_applied
         if was_current:
             self._behind_since_s = self._clock()
-            self._news.tell()
+            self._news.notify_all()
 
     def on_settings(self, _item: Item, _: Result) -> None:
         """Stop using the current archive at once if the backup settings have changed."""
@@ -252,18 +252,18 @@ class Archiver:
             self.stalled = None
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
-        self._news.tell()
+        self._news.notify_all()
 
     def on_damage(self, index: int) -> None:
         """End the timeline, because the entry at `index` encountered damage. The next timeline's base includes that entry."""
         self._damage_index = index
         self._leave()
-        self._news.tell()
+        self._news.notify_all()
 
     def want_base(self) -> None:
         """Request a new base, so that the latest state no longer depends on damaged objects in the store."""
         self._wants_base = True
-        self._news.tell()
+        self._news.notify_all()
 
     async def replace_base(self, limit_s: float) -> None:
         """Ask for a new base, and wait until it is written or `limit_s` has passed."""
@@ -299,7 +299,7 @@ class Archiver:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
         target_index = self._flush_index = self._needed_index
         failures = self._failures
-        self._news.tell()
+        self._news.notify_all()
         await self._news.until(
             lambda: self._archived_index >= target_index or self._failures > failures or not self.is_on, limit_s
         )
@@ -327,7 +327,7 @@ class Archiver:
                 if str(error) != self._log_error:
                     _log.error("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
-                self._news.tell()
+                self._news.notify_all()
                 await self._news.until(lambda: not self._log_error, INTERVAL_S)
 
     async def _follow(self, settings: BackupSettings) -> None:
@@ -335,7 +335,7 @@ class Archiver:
         changelog = self._resources.changelog
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
-        if mirror.backups_belong_in(self._txn) and succession.switchover(self._txn) is not None:
+        if mirror.intended_backup_store(self._txn) and succession.switchover(self._txn) is not None:
             # The settings still name the other site's archive, which must stay restorable there. This state refers to the
             # stores of this site, so it must not be uploaded to that archive.
             raise MetaserverError("a switchover has not moved them to this site yet; `keelfs mirror switchover` does that")
@@ -404,7 +404,7 @@ class Archiver:
             self._archived_ns = target_ns - 1
             self._behind_since_s = began_s
             self._log_error = ""
-            self._news.tell()
+            self._news.notify_all()
 
     def _is_before_damage(self, base: Base) -> bool:
         """Whether an entry after this base encountered damage, so that its timeline must get no more records.
@@ -415,7 +415,7 @@ class Archiver:
         return base.at < self._damage_index
 
     def _require_current(self, archive: Archive) -> None:
-        """Raise _Outdated if the settings name another archive, whose recovery key must not leak into the former one."""
+        """Raise _Outdated if the settings now name another archive. Its recovery key must not be uploaded to `archive`."""
         if backups.archive_id(self._txn) != archive.id:
             raise _Outdated
 
@@ -480,7 +480,7 @@ class Archiver:
     async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
         description = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
-        self._own_timeline = ("", "")  # an upload that fails may still have arrived
+        self._own_timeline = ("", "")  # a failed upload may still have reached the store
         name = await in_thread(archive.add_timeline, group, resources.cluster_id(), description)
         self._own_timeline = archive.id, name
         return name
@@ -528,7 +528,7 @@ class Archiver:
                         timeline.base, timeline.base_bytes = await writing
                     timeline.log_bytes -= covered_bytes
                     self._wants_base, self._wants_pruning = False, True
-                    self._news.tell()
+                    self._news.notify_all()
                 await in_thread(prune, timeline, list(self.unlisted))
                 self._wants_pruning, self._base_error = False, ""
             except (FsError, _Outdated):  # `run` reports why the log has not reached the base

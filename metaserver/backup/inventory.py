@@ -20,9 +20,7 @@ _NAMED_MAX: Final = 5
 
 
 def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Earlier] = ()) -> ArchiveListing:
-    """Read everything that a plan needs, except the log. `backups` are earlier backups, which prove how far the log
-    once went.
-    """
+    """Read everything that a plan needs, except the log. The earlier `backups` prove how far the log once went."""
     group, bases = target.group, archive.bases(target.group)
     reached = [(backup.timeline, backup.at) for backup in backups if backup.group == group]
     begun_ns = {}

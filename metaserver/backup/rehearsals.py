@@ -63,7 +63,7 @@ class Rehearsals:
             environment = child_process.environment(config) | {"TMPDIR": str(directory.absolute())}
             async with child_process.running(command, env=environment, piped=True) as process:
                 code = await process.wait()  # its few lines of output fit into the pipes
-                error_line = await process.complaint()
+                error_line = await process.last_error_line()
         except OSError as error:
             return str(error)
         finally:

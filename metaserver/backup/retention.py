@@ -17,7 +17,7 @@ LOG_BYTES_MIN: Final = 8 << 20
 _DAY_S: Final = 86400
 
 
-class Kept(NamedTuple):
+class AgedBackup(NamedTuple):
     """An earlier backup. `time` has the format of `time_in_name`. `age_s` is in steady time, and None if unknown."""
 
     number: int
@@ -35,7 +35,7 @@ def covered_s(count: int, interval_s: int) -> int:
     return max(min(count // 3, DAILY_MAX) * _DAY_S, count * interval_s)
 
 
-def expired(backups: Sequence[Kept], count: int, interval_s: int) -> list[Kept]:
+def expired(backups: Sequence[AgedBackup], count: int, interval_s: int) -> list[AgedBackup]:
     """Return those of a volume's backups that have expired. Both lists are ordered oldest first.
 
     At most `count` backups are kept. A third of them, up to DAILY_MAX, are the first backups of the most recent days (UTC), and

@@ -40,7 +40,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, Earlier, Latest, description_from
 from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
-from keelfs.metaserver.backup.retention import Kept
+from keelfs.metaserver.backup.retention import AgedBackup
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
@@ -231,10 +231,10 @@ class VolumeBackups:
         return backup.about
 
     async def delete(self, uuid: str, name: str) -> bool:
-        """Delete an earlier backup of any volume, and its snapshot. For a backup of a former archive, only the snapshot may
-        exist.
+        """Delete an earlier backup of any volume, and its snapshot. Raises FsError, ReplicationError.
 
-        Returns whether this group had that snapshot. Raises FsError, ReplicationError.
+        If the backup belongs to a former archive, its snapshot may be all that remains. Returns whether this group had the
+        snapshot.
         """
         volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
         if self._is_off():
@@ -451,11 +451,11 @@ class VolumeBackups:
     def _snapshots(self, volume: Volume) -> Iterator[Snapshot]:
         """The snapshots of the volume's backups, the newest first."""
         snapshot_numbers = list(snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP))
-        return (snapshots.known(self._txn, volume.id, number) for number in snapshot_numbers)
+        return (snapshots.load_known(self._txn, volume.id, number) for number in snapshot_numbers)
 
     async def _create_snapshot(self, timeline: Timeline, volume: Volume) -> _Unlisted:
         """Create the snapshot of a new backup. It includes all changes that leaseholders have acknowledged to programs."""
-        await self._leases.reported(volume.id)
+        await self._leases.await_reports(volume.id)
         description, now_s = self._describe(volume), self._resources.time.wall_ns() // 10**9
         others = [*self._listed[description.uuid].earlier, *[backup.entry for backup in self._unlisted.get(volume.id, ())]]
         number, base = max([backup.number for backup in others], default=0) + 1, timeline.base
@@ -501,9 +501,11 @@ class VolumeBackups:
         settings = backups.settings(self._txn) or backups.BackupSettings()
         await self._drop_snapshots(volume, keep, settings.since_s if settings.archive == timeline.archive.id else math.inf)
 
-    def _with_age(self, volume: Volume, backup: Earlier) -> Kept:
+    def _with_age(self, volume: Volume, backup: Earlier) -> AgedBackup:
         snapshot = snapshot_of(self._txn, volume, backup.name)
-        return Kept(backup.number, backup.time, None if snapshot is None else (self._writes.now_ns - snapshot.steady_ns) / 1e9)
+        return AgedBackup(
+            backup.number, backup.time, None if snapshot is None else (self._writes.now_ns - snapshot.steady_ns) / 1e9
+        )
 
     async def _drop_snapshots(self, volume: Volume, keep: set[str], since_s: float) -> None:
         """Delete the snapshots of all backups whose names are not in `keep`.

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from keelfs.base.events import News, wait_at_most
+from keelfs.base.events import Notifier, wait_at_most
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Inode, SessionRecord
 from keelfs.metaserver.changelog import block
@@ -54,7 +54,7 @@ class OtherHistory(MetaserverError):
     """The reader's last record differs from the one here."""
 
 
-class Fresh(NamedTuple):
+class MemoryRecord(NamedTuple):
     """A record that is still in memory. `before` is the position of the previous record."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -114,12 +114,12 @@ class Changelog:
         self.history = PathHistory()
         self._clock_ns = clock_ns
         self._segments = Segments(disk, directory, min(SEGMENT_MAX, max(bytes_max // 8, 1 << 16)), int(keep_s * 1e9))
-        self._pending: list[Fresh] = []
-        self._writing: list[Fresh] = []
+        self._pending: list[MemoryRecord] = []
+        self._writing: list[MemoryRecord] = []
         self._last = block.START
         self._restart: Point | None = None
-        self._news = News()
-        self._hurried = News()
+        self._news = Notifier()
+        self._hurried = Notifier()
         self._urgent = 0
         self.pending_bytes = 0
 
@@ -171,7 +171,7 @@ class Changelog:
                     step_inodes += [part[_INODE] for part in result.parts]
                 numbers.append(inode[_INO])
         self._pending.append(
-            Fresh(
+            MemoryRecord(
                 index,
                 self._last,
                 term,
@@ -190,7 +190,7 @@ class Changelog:
         )
         self._last = Point(index, digest)
         self.pending_bytes += len(payload) + _RECORD_OVERHEAD
-        self._news.tell()
+        self._news.notify_all()
 
     def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
         """Start again from `base`, because the state was replaced. The records before it are not available. No `write` may be
@@ -199,7 +199,7 @@ class Changelog:
         self.pending_bytes = 0
         self._last = self._restart = base
         self.history.begin(sessions)
-        self._news.tell()
+        self._news.notify_all()
 
     def freeze(self) -> None:
         """Include everything appended so far in the next `write`."""
@@ -297,7 +297,7 @@ class Changelog:
         older = bisect_left(blocks, now_ns, key=lambda header: header.last_ns)
         return max(self.first - 1, blocks[older - 1].after.index if older else 0)
 
-    async def news(self, after: int, timeout_s: float) -> None:
+    async def wait_for_record(self, after: int, timeout_s: float) -> None:
         """Return when there is a record after `after`, or after the timeout."""
         if self._last.index <= after:
             await wait_at_most(self._news, timeout_s)
@@ -310,12 +310,12 @@ class Changelog:
     def hurry(self) -> int:
         """Send readers everything at once, because a client at a mirror is waiting. Returns the index of the newest record."""
         self._urgent = self._last.index
-        self._hurried.tell()
+        self._hurried.notify_all()
         return self._urgent
 
     def close(self) -> None:
         """Wake all waiting readers."""
-        self._news.tell()
+        self._news.notify_all()
 
     # --- internals ---
 
@@ -332,7 +332,7 @@ class Changelog:
                 if segments.all is files_before:
                     raise  # otherwise the file was replaced or removed meanwhile: try again
 
-    def _from_memory(self, after: int, fresh: Sequence[Fresh]) -> RecordBatch | None:
+    def _from_memory(self, after: int, fresh: Sequence[MemoryRecord]) -> RecordBatch | None:
         start = bisect_right(fresh, after, key=lambda record: record.index)
         if start == len(fresh):
             if self._restart is not None and after < self._restart.index:
@@ -346,7 +346,7 @@ class Changelog:
         return RecordBatch(before.digest, run[0].index, Point(run[-1].index, run[-1].digest), raw, False, len(raw))
 
 
-def _encode(run: Sequence[Fresh]) -> bytes:
+def _encode(run: Sequence[MemoryRecord]) -> bytes:
     """Serialize records as a Records. Setting fields one by one takes half the time of a constructor."""
     records = changelog_pb2.Records()
     add = records.records.add
@@ -373,7 +373,7 @@ def _encode(run: Sequence[Fresh]) -> bytes:
     return records.SerializeToString()
 
 
-def _runs(records: Sequence[Fresh], size_max: int) -> Iterator[Sequence[Fresh]]:
+def _runs(records: Sequence[MemoryRecord], size_max: int) -> Iterator[Sequence[MemoryRecord]]:
     """Split all records into runs of about `size_max` bytes."""
     start = size = 0
     for end, record in enumerate(records, 1):
@@ -383,7 +383,7 @@ def _runs(records: Sequence[Fresh], size_max: int) -> Iterator[Sequence[Fresh]]:
             start, size = end, 0
 
 
-def _blocks(records: Sequence[Fresh]) -> list[bytes]:
+def _blocks(records: Sequence[MemoryRecord]) -> list[bytes]:
     blocks: list[bytes] = []
     for run in _runs(records, block.BLOCK_BYTES):
         history = changelog_pb2.History(facts=[fact for record in run for fact in record.facts]).SerializeToString()

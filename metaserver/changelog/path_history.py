@@ -92,7 +92,7 @@ class PathHistory:
             self._add(fact)
         return facts
 
-    def place(self, directory: int, when: Moment) -> FormerName | None:
+    def former_name(self, directory: int, when: Moment) -> FormerName | None:
         """Return where the directory was just before the change at `when`, or None if it has not moved since."""
         return next((move for move in self._moves.get(directory, ()) if move.until >= when), None)
 
@@ -101,7 +101,7 @@ class PathHistory:
         moves = self._moves.get(directory)
         return moves[-1].until if moves else NEVER
 
-    def who(self, session: int) -> SessionInfo | None:
+    def session_info(self, session: int) -> SessionInfo | None:
         return self._open.get(session) or self._closed.get(session)
 
     def _learn(self, when: Moment, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:

@@ -101,7 +101,7 @@ class PastPaths:
     async def _name(self, ino: int, when: Moment) -> _Name | None:
         """Return the inode's name at that moment, or None if it is no longer known. A volume's root has the parent 0."""
         history = self._history
-        place = history.place(ino, when)
+        place = history.former_name(ino, when)
         if place is not None:
             return _Name(place.parent, place.name, place.until)
         cached = self._names.get(ino)
@@ -115,7 +115,7 @@ class PastPaths:
         if not parent:
             return _Name(0, b"", NEVER) if inode.is_dir and inode.nlink else None
         name = await self._search(parent, ino, everything=inode.is_dir)
-        place = history.place(ino, when)  # it may have moved during the search
+        place = history.former_name(ino, when)  # it may have moved during the search
         return _Name(parent, name, NEVER) if place is None else _Name(place.parent, place.name, place.until)
 
     async def _search(self, parent: int, ino: int, *, everything: bool) -> bytes:

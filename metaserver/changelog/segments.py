@@ -54,7 +54,7 @@ class Trimmed(MetaserverError):
         self.first = first
 
 
-class Placed(NamedTuple):
+class PlacedBlock(NamedTuple):
     """A block and its position in the file."""
 
     offset: int
@@ -64,7 +64,7 @@ class Placed(NamedTuple):
 class ChangelogSegment(NamedTuple):
     name: str
     base: Point
-    blocks: tuple[Placed, ...] = ()
+    blocks: tuple[PlacedBlock, ...] = ()
 
     @property
     def last(self) -> Point:
@@ -78,7 +78,7 @@ class ChangelogSegment(NamedTuple):
 
 class Segments:
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, keep_ns: int = 0) -> None:
-        """A file spans at most about an eighth of the retention time `keep_ns`. With 0, there is no time limit."""
+        """Manage the files in `directory`. Each spans at most about an eighth of `keep_ns`, unless that is 0."""
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -93,7 +93,7 @@ class Segments:
 
     @property
     def last(self) -> Point:
-        """The position after the newest record. `all` must not be empty."""
+        """The index and digest of the newest record in the files. `all` must not be empty."""
         return self.all[-1].last
 
     def open(self, state: Point, learn: Callable[[changelog_pb2.History], None] = lambda history: None) -> None:
@@ -192,7 +192,7 @@ class Segments:
             return
         self.all = (*self.all[:-2], segment._replace(blocks=placed), self.all[-1])
 
-    def find(self, after: int) -> tuple[ChangelogSegment, Placed] | None:
+    def find(self, after: int) -> tuple[ChangelogSegment, PlacedBlock] | None:
         """Return the file and block with the first record after `after`, or None if it is not written yet. Raises Trimmed."""
         segments = self.all
         first = segments[0] if segments else None
@@ -205,7 +205,7 @@ class Segments:
                 return segment, segment.blocks[bisect_right(segment.blocks, after, key=lambda placed: placed.block.after.index)]
         return None
 
-    def read(self, segment: ChangelogSegment, placed: Placed) -> bytes:
+    def read(self, segment: ChangelogSegment, placed: PlacedBlock) -> bytes:
         """Read and verify the body of a block, with blocking I/O. Raises Trimmed, Damaged, OSError."""
         try:
             body = self._read(segment, placed.block.stored, placed.offset + block.BLOCK_HEAD_BYTES + placed.block.history)
@@ -225,13 +225,13 @@ class Segments:
 
     # --- internals ---
 
-    def _packed(self, segment: ChangelogSegment) -> tuple[bytes, tuple[Placed, ...]]:
+    def _packed(self, segment: ChangelogSegment) -> tuple[bytes, tuple[PlacedBlock, ...]]:
         """Return the contents of a file with its blocks merged, and the positions of the new blocks.
 
         Merging needs no decoding: concatenated protobuf messages parse as one message with all their records.
         """
         parts = [block.pack_segment(segment.base)]
-        placed: list[Placed] = []
+        placed: list[PlacedBlock] = []
         offset = block.SEGMENT_HEAD_BYTES
         run: list[tuple[BlockHeader, bytes, bytes]] = []
         for position, original in enumerate(segment.blocks, 1):
@@ -247,7 +247,7 @@ class Segments:
             history = b"".join(block_history for _, _, block_history in run)
             raw = b"".join(data for _, data, _ in run)
             parts.append(block.pack(raw, count, history, first.first, last.last_ns, first.before, last.after))
-            placed.append(Placed(offset, block.parse(parts[-1][: block.BLOCK_HEAD_BYTES])))
+            placed.append(PlacedBlock(offset, block.parse(parts[-1][: block.BLOCK_HEAD_BYTES])))
             offset += len(parts[-1])
             run = []
         return b"".join(parts), tuple(placed)
@@ -271,7 +271,7 @@ class Segments:
         segment = self.all[-1]
         placed, offset = list(segment.blocks), segment.size
         for packed in blocks:
-            placed.append(Placed(offset, block.parse(packed[: block.BLOCK_HEAD_BYTES])))
+            placed.append(PlacedBlock(offset, block.parse(packed[: block.BLOCK_HEAD_BYTES])))
             offset += len(packed)
         fd = self._disk.open(os.path.join(self._directory, segment.name))
         try:
@@ -308,7 +308,7 @@ class Segments:
         fd = disk.open(os.path.join(self._directory, name))
         try:
             segment = ChangelogSegment(name, block.parse_segment(disk.read(fd, block.SEGMENT_HEAD_BYTES, 0)))
-            placed: list[Placed] = []
+            placed: list[PlacedBlock] = []
             offset, last = block.SEGMENT_HEAD_BYTES, segment.base
             while head := disk.read(fd, block.BLOCK_HEAD_BYTES, offset):
                 try:
@@ -320,7 +320,7 @@ class Segments:
                 if header.before != last.digest or header.after.index > until:
                     break
                 learn(changelog_pb2.History.FromString(history))
-                placed.append(Placed(offset, header))
+                placed.append(PlacedBlock(offset, header))
                 offset, last = offset + header.total, header.after
             # Invalidate the tail. It may be torn, and a later scan would accept it once the state has passed its index.
             if head.strip(b"\0"):

@@ -27,8 +27,9 @@ _RECORD_BYTES_MAX: Final = 4096
 
 
 async def covers(guard: Guard, share: Share, ino: int, chunk: bytes, slice_id: int, byte_range: range) -> bool:
-    """Whether the session may read `byte_range` of a slice. `chunk` is a chunk of the readable file `ino` that uses
-    the slice.
+    """Whether the session may read `byte_range` of a slice.
+
+    `ino` is a file that the session may read, and `chunk` is its chunk record that refers to the slice.
     """
     ends: dict[int, int] = {}
     covered_until = byte_range.start

@@ -37,7 +37,7 @@ from keelfs.metaserver.settings import store_lost
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
-#: docs/internals/objects.md promises 15 s. Each check is a request that an idle volume pays for.
+#: docs/internals/objects.md promises detection within 15 s. Each check is a billed request, even for an idle volume.
 INTERVAL_S: Final = 10.0
 _IDLE_ROUNDS: Final = 6
 _ID_MAX: Final = 64

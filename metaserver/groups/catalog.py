@@ -108,11 +108,8 @@ class Catalog(abc.ABC):
         if local_place == catalog_place or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
             return None
         if local_place is not None:
-            return (
-                None
-                if catalog_place is None and (local_place.group, local_place.moves) == (FIRST, 0)
-                else local_place.op(name, How.REGISTER)
-            )
+            is_implicit = catalog_place is None and (local_place.group, local_place.moves) == (FIRST, 0)
+            return None if is_implicit else local_place.op(name, How.REGISTER)
         return None if catalog_place is None else catalog_place.op(name, How.RELEASE)
 
     async def _survey(self, trigger: asyncio.Event) -> None:

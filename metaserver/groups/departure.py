@@ -309,9 +309,7 @@ class Departure:
 
 
 class _Batches:
-    """Gathers changes into the numbered batches of one attempt. `count` is the number of batches that the target
-    has received.
-    """
+    """Gathers changes into the numbered batches of one attempt. The target has received `count` batches."""
 
     def __init__(self, step: ReceiveVolume, send: Callable[[ReceiveVolume], Awaitable[object]]) -> None:
         self._step = step

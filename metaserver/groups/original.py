@@ -15,7 +15,7 @@ from collections.abc import Collection
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from keelfs.base.events import News
+from keelfs.base.events import Notifier
 from keelfs.core import entry as ops
 from keelfs.core import keys, volumes
 from keelfs.core.access import grant as grants
@@ -35,7 +35,7 @@ CONFIRM_S: Final = 8.0
 SILENT_S: Final = 3 * POLL_S
 #: The capacity of one group (docs/operations/sizing.md).
 INODES_MAX: Final = 500_000_000
-#: `burden` rounds a load down to a multiple of this. Among equal loads, the number of volumes decides.
+#: `load_rank` rounds a load down to a multiple of this. Among equal loads, the number of volumes decides.
 _LOAD_STEP: Final = 0.25
 _CHANGES_KEPT: Final = 4096
 
@@ -47,13 +47,15 @@ class _Poll(NamedTuple):
 
 
 class Original(Catalog):
+    """The authoritative catalog, which the first Raft group's leader maintains."""
+
     def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
         super().__init__(resources, leader)
         self._leadership = secrets.randbits(63) + 1
         self._change_count = 0
         self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first
         self._polls: dict[int, _Poll] = {}  # each group's latest poll
-        self._news = News()  # signaled on each change and each poll
+        self._news = Notifier()  # signaled on each change and each poll
 
     @property
     def current_ns(self) -> int:
@@ -93,12 +95,10 @@ class Original(Catalog):
             case ops.SetBackups():
                 self._changed.appendleft(keys.BACKUPS)
         self._change_count += 1
-        self._news.tell()
+        self._news.notify_all()
 
     async def unconfirmed(self, groups: Collection[int] = ()) -> list[int]:
-        """Wait until `groups` (default: all) have logged every change so far. Returns the groups still behind after
-        CONFIRM_S.
-        """
+        """Wait up to CONFIRM_S until `groups` (default: all) have logged every change so far. Return those still behind."""
         changes = self._change_count
         numbers = groups or [group.number for group in catalog.groups(self._txn)]
         others = [number for number in numbers if number != FIRST]
@@ -117,7 +117,7 @@ class Original(Catalog):
             raise FsError(errno.ENOENT, f"the catalog has no Raft group {poll.group}; add it with `keelfs cluster group add`")
         confirmed = poll.changes if poll.leadership == self._leadership and poll.changes <= self._change_count else -1
         self._polls[poll.group] = _Poll(self._resources.clock(), confirmed, poll.load)
-        self._news.tell()
+        self._news.notify_all()
         await self._news.until(lambda: self._change_count > confirmed, POLL_S)
         txn = self._txn
         is_whole = confirmed < self._change_count - len(self._changed)
@@ -179,7 +179,7 @@ class Original(Catalog):
                 else "all Raft groups are drained or do not answer"
             )
             raise FsError(errno.EBUSY, f"{reason}; check with `keelfs cluster group list`")
-        return requested_group or min(_with_volume_counts(self._resources, candidates), key=burden).number
+        return requested_group or min(_with_volume_counts(self._resources, candidates), key=load_rank).number
 
     def _candidates(self, requested_group: int) -> list[admin_pb2.RaftGroup]:
         groups = [group for group in listed(self._resources) if not group.draining and requested_group in (0, group.number)]
@@ -188,7 +188,7 @@ class Original(Catalog):
         return [group for group in groups if group.answers]
 
 
-def burden(group: admin_pb2.RaftGroup) -> tuple[int, int]:
+def load_rank(group: admin_pb2.RaftGroup) -> tuple[int, int]:
     """A sort key that puts the least loaded group first."""
     return int(max(group.load.cpu, group.load.inodes / INODES_MAX) / _LOAD_STEP), group.volumes
 

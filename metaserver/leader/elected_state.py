@@ -106,7 +106,7 @@ class ElectedState(ServingState, abc.ABC):
         self._check_space()
 
     def _check_space(self) -> None:
-        if self._space.look():
+        if self._space.check():
             self.space_short(self._space.reason)
 
     def space_short(self, reason: str | None) -> None:

@@ -30,7 +30,7 @@ _BACKUPS: Final = ""  # in place of a mirror's ID
 
 
 class HeldDeletions:
-    """Measures the delete queue regularly while a mirror or the backups lag. A slice counts for each one that holds it back."""
+    """Measures how much of the delete queue each lagging mirror or backup holds back. A slice may count for several."""
 
     def __init__(self, resources: ServerResources, mirrors: Mirrors, archiver: Archiver, backups: VolumeBackups) -> None:
         self._resources = resources
@@ -69,13 +69,15 @@ class HeldDeletions:
         self._sizes = sizes
 
     def _holders(self) -> dict[str, tuple[int, float]]:
-        """Return the lagging mirrors and backups, each with the steady time that it has reached and the one it should have."""
+        """Return the mirrors and backups that lag, each with two steady times: how far it has copied, and how far
+        it should be.
+        """
         now_ns, leading_s = self._resources.time.steady_ns(), self._resources.clock() - self._began_s
         spans: dict[str, tuple[int, float]] = {}
         for mirror in self._mirrors.progress():
             is_silent = (leading_s if mirror.silent_s is None else mirror.silent_s) > USUAL_LAG_S
             if not mirror.lapsed:
-                spans[mirror.cluster] = mirror.has_ns, math.inf if is_silent else now_ns - BUSY_LAG_S * 1e9
+                spans[mirror.cluster] = mirror.caught_up_ns, math.inf if is_silent else now_ns - BUSY_LAG_S * 1e9
         if (copied_ns := self._archiver.needed_ns()) is not None:
             spans[_BACKUPS] = copied_ns, now_ns - (USUAL_LAG_S if self._archiver.error else BUSY_LAG_S) * 1e9
         return {holder: span for holder, span in spans.items() if span[0] < span[1]}

@@ -52,11 +52,11 @@ class LeaderRole:
     async def wait_for_capacity(self) -> None:
         await self._writes.wait_for_capacity()
 
-    async def reach(self, volume: Volume, path: bytes) -> None:
+    async def wait_for_path(self, volume: Volume, path: bytes) -> None:
         await self._admission.reach(volume, path)
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> None: ...
-    def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
     def abandon(self, forwarded: Forwarded | None) -> None: ...
     def reattached(self, session: int) -> None: ...
 
@@ -72,7 +72,7 @@ class LeaderRole:
         if stream.leases or not (is_searching or stream.keeps_pages):
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
-    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
         """Stop waiting in the grace period for a client that takes no leases, and so answers no recall.
 
         This needs a frame after the attach. At the attach, the client may still have been using its shared lease from the
@@ -81,7 +81,7 @@ class LeaderRole:
         if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
 
-    def left(self, stream: Stream) -> None:
+    def on_stream_ended(self, stream: Stream) -> None:
         self._tables.leases.claims.leave(stream)
 
     def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
@@ -115,8 +115,9 @@ class LeaderRole:
         self.route(session, stream, frame, frame.requests[:])
 
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
-        """Record files that a mount has opened under a lease, popping them from `inodes`. Returns False if its turn
-        ends first.
+        """Record the files that a mount has opened under a lease, and remove them from `inodes`.
+
+        Returns False if the stream's turn ends before all are recorded.
         """
         lane, open_files = stream.lane, self._tables.open_files
         while inodes and lane.share.clock() <= lane.ends_s:
@@ -139,13 +140,15 @@ class LeaderAuthority(Authority):
             raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
 
     def take_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
-        if is_presigned(reads.volume(self.tables.shown, session.volume).settings_json):
+        if is_presigned(reads.volume(self.tables.txn_with_snapshots, session.volume).settings_json):
             return []  # the service deletes them
         return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:
         needed_bytes, seq = request.needed, request.commit
-        if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
+        if seq and (
+            seq <= session.acked_seq or machine.find_result(self.tables.txn_with_snapshots, session.id, seq) is not None
+        ):
             needed_bytes = 0  # that commit is already applied and charged
         return self.tables.reservations.reserve(session.id, inode, needed_bytes, request.wanted, renews=request.renews)
 

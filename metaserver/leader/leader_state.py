@@ -80,7 +80,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.setting_backups: Final = asyncio.Lock()
 
     async def wait_for_proxies(self) -> None:
-        await self.downlinks.applied()
+        await self.downlinks.wait_until_applied()
 
     def _leader_role(self) -> LeaderRole:
         tables, background, lessor, admission = self.tables, self.background, self.leasing.lessor, self.leasing.admission
@@ -175,7 +175,7 @@ class LeaderState(ElectedState, WriteConditions):
         tasks.start("earlier backups", self.volume_backups.run)
         tasks.start("rehearsals", self.rehearsals.run)
         tasks.start("held deletions", self.held_deletions.run)
-        tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.look)
+        tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.update_lapsed)
         if self.predecessor is not None:
             tasks.start("predecessor", self.predecessor.run)
             tasks.start("other mirrors", Siblings(self._resources).run)
@@ -204,7 +204,7 @@ class LeaderState(ElectedState, WriteConditions):
     def is_late(self, session: int) -> bool:
         return self.leases.is_late(session)
 
-    def is_shared(self, index: int) -> bool:
+    def majority_agrees(self, index: int) -> bool:
         return self._resources.replicator.shared_index() >= index
 
     def on_woken(self, number: int) -> None:

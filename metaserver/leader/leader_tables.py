@@ -1,6 +1,4 @@
-"""The session tables that only the leader has, in addition to serving/session_tables.py: quota reservations, leases and
-orphans.
-"""
+"""The leader's additions to serving/session_tables.py: quota reservations, leases and orphans."""
 
 from __future__ import annotations
 

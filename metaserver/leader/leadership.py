@@ -48,7 +48,7 @@ _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced i
 
 
 class Leadership:
-    """`leader_state` is None while this node does not lead. `changed` is set after each change."""
+    """Follows this node's role. `leader_state` is None unless it leads, and `changed` is set after each change of role."""
 
     def __init__(self, resources: ServerResources, applier: Applier) -> None:
         self._resources = resources

@@ -70,8 +70,8 @@ class Leasing:
         for volume in numbers:
             self._leases.bar(volume, 1)
         try:
-            while recalls := [recall for volume in numbers for recall in self._leases.everything(volume, tops)]:
-                await self._leases.answered(recalls)  # meanwhile, a rename may bring other leases into the trees
+            while recalls := [recall for volume in numbers for recall in self._leases.full_recalls(volume, tops)]:
+                await self._leases.await_recalls(recalls)  # meanwhile, a rename may bring other leases into the trees
             yield
         finally:
             for volume in numbers:
@@ -104,7 +104,7 @@ class Leasing:
         """Recall the leases in volumes that no longer allow any."""
         for volume in self._leases.volumes():
             if not self._may_lease(volume):
-                self._leases.wait(self._leases.everything(volume))
+                self._leases.wait(self._leases.full_recalls(volume))
 
     def _check_leases(self) -> None:
         self._leases.revoke_overdue()
@@ -133,7 +133,7 @@ class Leasing:
         """Whether the leader will accept every change in the volume, so that a mount may safely report success locally."""
         if succession.fence(self._txn) is not None or self._is_synchronous(volume) or self._txn.get(keys.quarantine(volume)):
             return False
-        if self.admission.growth.is_vast(volume) or self._stores.why_barred(volume, session):
+        if self.admission.growth.is_too_large_for_leases(volume) or self._stores.why_barred(volume, session):
             return False
         return self._writes.space_short is None
 

@@ -113,7 +113,7 @@ class Moving:
 
     def _unload(self, volume: int) -> None:
         """Abort a volume's clones and unload its sessions. Their streams have ended already (session/stream_table.py)."""
-        self._serving.background.clones.give_up(volume)
+        self._serving.background.clones.cancel_volume(volume)
         self._serving.tables.sessions.unload(self._sessions_of(volume))
 
     def _take_over(self, volume: int) -> None:

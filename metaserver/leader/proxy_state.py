@@ -26,10 +26,17 @@ class ProxyState(ServingState):
         super().__init__(resources, tables)
         self._link = link = CurrentLink()
         self._proxied = ProxiedSessions(
-            resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
+            resources,
+            tables.txn_with_snapshots,
+            link,
+            cluster,
+            self.sessions,
+            tables.interest,
+            tables.acknowledgements,
+            tables.open_files,
         )
         self._pending = self._proxied.recent_changes
-        role = self._forwarder(self._proxied, SharedLeases(tables.shown, resources.store, link), None, _READ_ONLY)
+        role = self._forwarder(self._proxied, SharedLeases(tables.txn_with_snapshots, resources.store, link), None, _READ_ONLY)
         self.stream_handler = SessionStreams(resources, tables, self.supervision, role, None)
 
     @property

@@ -48,9 +48,9 @@ class ServingState(SessionOwner):
         self.sessions: Final = tables.sessions
         self.stores = StoreWatch(resources)
         self.supervision: Final = Supervision(resources, tables)
-        self.pages: Final = listing_pages.ListingPages(tables.shown)
+        self.pages: Final = listing_pages.ListingPages(tables.txn_with_snapshots)
         self._pending: PendingChanges = tables.acknowledgements
-        self._objects = ObjectRequests(resources, tables.shown)
+        self._objects = ObjectRequests(resources, tables.txn_with_snapshots)
 
     def _local_sessions(self, resources: ServerResources) -> Sessions:
         """Create the session table for a proxy or a mirror, whose sessions are not in its log."""
@@ -64,7 +64,7 @@ class ServingState(SessionOwner):
     def _queries(self, authority: Authority, obstacles: Obstacles) -> Queries:
         tables = self.tables
         return Queries(
-            tables.shown,
+            tables.txn_with_snapshots,
             tables.interest,
             tables.open_files,
             authority,
@@ -128,7 +128,7 @@ class ServingState(SessionOwner):
     def is_needed(self, session: LiveSession) -> bool:
         """Whether a session that is silent holds files, locks or results that its client may still ask for."""
         store = self._resources.store
-        return bool(self.tables.open_files.count_of_session(session.id)) or reads.is_missed(
+        return bool(self.tables.open_files.count_of_session(session.id)) or reads.has_client_state(
             store, session.id, session.acked_seq
         )
 

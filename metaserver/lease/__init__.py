@@ -3,14 +3,14 @@
 A recall asks for one directory, for EVERYTHING, or only for a REPORT: the leaseholder sends its changes and keeps its leases.
 Its steps are methods of LeaseTable (table.py):
 
-1. `wait`, or `answered` in a coroutine, begins it. `_start_recall` records it, unless the same recall is in progress.
+1. `wait`, or `await_recalls` in a coroutine, begins it. `_start_recall` records it, unless the same recall is in progress.
 2. `_send_recall` sends a `Recall` (protos/meta.proto), and sends it again on a new stream.
 3. The mount answers in a `ClientFrame` (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
 4. leader/leader_role.py passes the answer to `returned`. If none comes within a lease period, `revoke_overdue` ends it.
 
-Only the callers of `wait` and `answered` know the cause:
+Only the callers of `wait` and `await_recalls` know the cause:
 
-    a request needs the directory, or a report   admission.py; for an admin call, `LeaseTable.reported`
+    a request needs the directory, or a report   admission.py; for an admin call, `LeaseTable.await_reports`
     headroom below a quota runs short            admission.py, growth.py, lessor.py, background/recharger.py
     a policy removes files                       lifecycle/expiry.py
     a mount holds too many directories           lessor.py

@@ -189,7 +189,10 @@ class Admission:
         return None
 
     def was_blocked_after(self, session: int, seq: int) -> bool:
-        """Whether a claim has blocked one of the session's changes after `seq`, so that it cannot acknowledge later results."""
+        """Whether a claim has blocked one of the session's changes after `seq`.
+
+        While that change is unanswered, the client cannot acknowledge the results of later ones.
+        """
         return self._last_blocked.get(session, 0) > seq
 
     def _has_claims(self, session: int) -> bool:
@@ -244,7 +247,7 @@ class Admission:
         """Wait for the volume's grace period, and recall all leases along `path`, which starts at the volume's root."""
         # Repeat, because a returned journal may create more of the path, and those directories may be leased too.
         while recalls := self._table.grace(volume.id) or self._recalls_on_path(0, volume.root, path):
-            await self._table.answered(recalls)
+            await self._table.await_recalls(recalls)
 
     def _recalls_on_path(self, session: int, start: int, path: bytes) -> list[RecallKey]:
         """Return the recalls for other sessions' leases along a path, as far as the path exists in the state."""
@@ -252,7 +255,7 @@ class Admission:
         with contextlib.suppress(FsError, CorruptState):
             for name in filter(None, path[: wire.PATH_BYTES_MAX].split(b"/")):
                 inodes.append(reads.lookup(self._txn, inodes[-1], name).ino)
-        return self._table.in_the_way(session, inodes)
+        return self._table.conflicting_recalls(session, inodes)
 
     def _recalls_for(self, session: int, kind: str, message: Any) -> list[RecallKey]:
         """Return the recalls for other sessions' leases that cover anything the request uses (invariant L1)."""
@@ -269,11 +272,12 @@ class Admission:
             for entry in footprint.entries(self._txn, kind, message):
                 touched.append(entry.ino)
                 if kind == "rename":
-                    # Restoring a tree from the trash must end the leases inside it, or their holders would keep removing files.
+                    # A restore from the trash must end the leases in its tree. Otherwise their holders would keep reporting
+                    # success for removals that the core then refuses.
                     touched += self._table.restored_with(entry.ino, message.parent)
             for inode in self._inodes(kind, message):
                 touched += self._table.covering(inode)
-        return self._table.in_the_way(session, touched)
+        return self._table.conflicting_recalls(session, touched)
 
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
@@ -282,8 +286,8 @@ class Admission:
         """Recall the leaseholders that a change displaces. If there are any, return True and call `resume` afterwards."""
         table, volume, message = self._table, stream.volume, getattr(request, kind)
         scope, cost_bytes, rescopes, changes, _ = self._charge(stream, request, kind)
-        # A lease's accounts are fixed when it is granted. After its directory has moved under other quotas, it would keep
-        # headroom in the wrong accounts, so such a move recalls regardless of the free space.
+        # A lease's accounts are fixed when it is granted. If its directory moved under other quotas, the lease would keep
+        # headroom in the wrong accounts. So such a move recalls the leases however much headroom there is.
         displaced = (
             table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes, changes)
         )
@@ -477,9 +481,7 @@ class Admission:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
-        """Whether a leaseholder may have opened this inode: it is visible to the session, or its create may be in
-        the journal.
-        """
+        """Whether a leaseholder may have this inode open: the session can see it, or its create may still be in the journal."""
         inode = footprint.find(self._txn, ino)
         if inode is None:
             return inode_creation.is_allocated(self._txn, stream.session, ino)

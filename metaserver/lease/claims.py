@@ -43,7 +43,7 @@ class _Claimant:
 
 
 class Claims:
-    """The unsettled and the unneeded claims of one leadership. `clock`: monotonic seconds."""
+    """Tracks the unsettled and the unneeded claims during one leadership. `clock` returns monotonic seconds."""
 
     def __init__(self, txn: ReadTxn, clock: Callable[[], float]) -> None:
         self._txn = txn

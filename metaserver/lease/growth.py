@@ -1,9 +1,10 @@
 """Stops a restricted client from using quota that is reserved for the write-back changes of other mounts.
 
 A change from a journal never waits for headroom, so headroom.py trusts each leaseholder to stay within its window. This module
-enforces the window. A refusal fences the session, so it must never hit an honest mount. The rules therefore count only the
-bytes that a request itself declares: the state lags behind the journal, so an estimate from the state could be too high. Only a
-chown needs such an estimate. So under user and group quotas, a mount first gets EAGAIN, and resends its changes one by one.
+enforces the window. It must never refuse an honest mount, which has already reported the change as successful. The rules
+therefore count only the bytes that a request itself declares: the state lags behind the journal, so an estimate from the state
+could be too high. Only a chown needs such an estimate. So under user and group quotas, a mount first gets EAGAIN, and resends
+its changes one by one.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class GrowthLimits:
         self._steps: dict[tuple[int, int], int] = {}  # unanswered changes over STEP_BYTES, by session and seq
         self._steps_bytes: Counter[int] = Counter()  # their sum by volume
 
-    def is_vast(self, volume: int) -> bool:
+    def is_too_large_for_leases(self, volume: int) -> bool:
         """Whether the volume is too close to BYTES_MAX for leases, or its ledger is damaged."""
         try:
             return self._used_bytes(volume) > VAST_BYTES
@@ -87,7 +88,8 @@ class GrowthLimits:
 
     def begin(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
         """Check and reserve the growth of a change before it is logged. Raises FsError; call `end` if it is logged."""
-        # Changes with `at_ns` never wait for headroom. Without this check, any client could set it to skip that wait.
+        # Changes with `at_ns` never wait for headroom. Without this check, a restricted client that never had a lease could set
+        # `at_ns` to skip that wait.
         if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
@@ -98,7 +100,7 @@ class GrowthLimits:
             if is_limited and request.at_ns:
                 owners = [] if session.volume in self._owners_unlimited else footprint.owners(self._txn, kind, message)
                 if kind == "setattr" and owners and (inode := footprint.find(self._txn, message.ino)):
-                    size = footprint.given_bytes(inode, message)
+                    size = footprint.transferred_bytes(inode, message)
                 changes = footprint.count(kind, message)
                 self._take_window(session.id, subtree, request.seq, size, changes, owner_scope(session.volume, owners))
             if size > STEP_BYTES:
@@ -114,9 +116,9 @@ class GrowthLimits:
             cost, changes = window.pending.pop(seq, (0, 0))
             window.pending_bytes -= cost
             window.pending_changes -= changes
-            # Normally an answer frees its part of the window. After a recall it must not, or a mount that ignores the recall
-            # could keep writing without limit.
-            if answered and not self._table.may_go_on(session):
+            # Normally an answer frees its part of the window. Once all of the session's leases are recalled, it must not.
+            # Otherwise a mount that ignores the recall could refill its window again and again, with the headroom of others.
+            if answered and not self._table.may_use_leases(session):
                 window.spent_bytes += cost
 
     def note_lease(self, session: LiveSession) -> None:
@@ -143,7 +145,7 @@ class GrowthLimits:
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
         is_reserved = table.headroom.reserved(session) >= set(owners)
-        if table.may_go_on(session) and not is_reserved:
+        if table.may_use_leases(session) and not is_reserved:
             raise FsError(errno.EDQUOT, "the journal charges a user or group that the mount has not reserved")
         if not window.pending:
             window.owners.clear()
@@ -172,8 +174,9 @@ class GrowthLimits:
         window.pending_changes = pending_changes
 
     def _take_step(self, session: LiveSession, seq: int, size: int) -> None:
-        """Reserve space for a change that adds more than STEP_BYTES. Raises ENOSPC if the volume would exceed 2 *
-        VAST_BYTES.
+        """Reserve space for a change that adds more than STEP_BYTES.
+
+        Raises ENOSPC if the volume would exceed twice VAST_BYTES.
         """
         if (session.id, seq) in self._steps:
             return

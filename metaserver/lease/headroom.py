@@ -88,8 +88,9 @@ class HeadroomKeeper:
         return self._owners.get(session, frozenset())
 
     def reserve(self, session: int, volume: int, owners: Iterable[int]) -> bool:
-        """Reserve a window for a leaseholder in each owner's account. Returns False, reserving nothing, if any
-        lacks headroom.
+        """Reserve a window for a leaseholder in each owner's account.
+
+        If any account lacks the headroom, reserve nothing and return False.
         """
         new_accounts = tuple({any_owner(volume), *owner_scope(volume, owners)} - self.reserved(session))
         if not self.admits_lease(new_accounts):
@@ -128,7 +129,7 @@ class HeadroomKeeper:
         try:
             return self.displaced(self._accounts.get(leaseholder, ()), 0)
         except CorruptState:
-            # The headroom of a damaged account is unknown, so the leaseholder must stop changing things locally.
+            # The headroom of a damaged account is unknown, so the leaseholder must stop making local changes.
             return {leaseholder}
 
     def _fits(self, account: bytes, more_bytes: int, more_changes: int) -> bool:

@@ -93,8 +93,9 @@ class Lessor:
             self._grant(stream, request, directory)
 
     def _grant(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Grant a new lease, or load more entries of an existing one. Answers after the other mounts have dropped
-        their copies.
+        """Grant a new lease, or load more entries of an existing one.
+
+        The response is sent after the other mounts have dropped their cached copies.
         """
         is_load = request.HasField("load_entries")
         lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
@@ -106,7 +107,7 @@ class Lessor:
         else:
             message, files = self._collect(stream, directory, request.acquire_lease, entries_max)
             # Enter the lease before waiting. From here on, another mount's request finds it and drops it
-            # (`LeaseTable.in_the_way`). Otherwise the collected records could become stale unnoticed.
+            # (`LeaseTable.conflicting_recalls`). Otherwise the collected records could become stale unnoticed.
             self.table.add(directory.ino, lease)
 
         request_id = request.id  # the callbacks must not keep the request alive, as it may be large
@@ -173,7 +174,7 @@ class Lessor:
             raise FsError(errno.EINVAL, f"a request reserves 1 to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
             table.wait([(session, EVERYTHING)])  # the mount then reserves only the owners that it still needs
-        may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
+        may_reserve = table.may_use_leases(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
@@ -226,9 +227,7 @@ class Lessor:
         return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
     def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, message: meta_pb2.Lease) -> None:
-        """Put a lease into a response. From now on the mount may use it, so the leader must recall it instead of
-        dropping it.
-        """
+        """Put a lease into a response. From now on the mount may use it, so a conflicting request must recall it."""
         if not lease.is_sent and (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         lease.is_sent = True
@@ -271,7 +270,7 @@ class Lessor:
         """
         assert isinstance(item.op, ops.SetQuota)
         if item.op.kind != ops.QUOTA_DIRECTORY:
-            self.table.wait(self.table.everything(item.op.volume))
+            self.table.wait(self.table.full_recalls(item.op.volume))
 
     def _on_mkdir(self, item: Item, result: Result) -> None:
         """Lease a new directory to the session that created it, before any other session can see it."""
@@ -286,16 +285,16 @@ class Lessor:
                 # The mount created the directory locally and already uses it as leased, so the lease counts as sent.
                 self.table.add(directory.ino, Lease(item.session, directory.volume, parent_lease.scope, is_sent=True))
             elif directory.parent in self.table.claims.of_session(item.session):
-                # The parent's lease is lost, but the rest of the journal may still change the new directory. Keep other mounts
-                # from changing it until then.
+                # The lease on the parent is lost, but the rest of the journal may still change the new directory. Keep other
+                # mounts from changing it until the session has written back.
                 self.table.claims.unsettle(item.session, directory.volume, (directory.ino,))
         # The response to a run cannot carry leases.
         elif item.op.claims and session.stream is not None and not item.is_step:
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 if (lease := self._offer(session.stream, directory)) is not None:
                     self.table.add(directory.ino, lease)
-        # The mkdir itself has written a claim. If no lease came of it, delete the claim, or it could block changes needlessly
-        # after a failover.
+        # The mkdir may have written a claim (core/lock/claims.py). Delete it unless it is leased or unsettled, or it could
+        # block changes needlessly after a failover.
         if (item.at_ns or item.op.claims) and not self.table.holds(item.session, directory.ino):
             self.table.claims.release(item.session, directory.ino)
 
@@ -311,7 +310,7 @@ class Lessor:
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 # Recall the remaining leases in a tree that was restored from the trash. Admission did not recall the renaming
                 # session's own leases, nor any that were granted while the rename was in the log.
-                self.table.wait(self.table.in_the_way(0, self.table.restored_with(result.inode.ino, item.op.parent)))
+                self.table.wait(self.table.conflicting_recalls(0, self.table.restored_with(result.inode.ino, item.op.parent)))
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """End the leases on directories that an entry has removed, and recall leaseholders that have run out of headroom.

@@ -1,6 +1,6 @@
 """The records of the state that go to a mount with a lease: the directory, its entries, and the files that the lease covers.
 
-Subdirectories have leases of their own. A file with several names is not covered, because other directories refer to
+Subdirectories have leases of their own. A file with several names is not covered, because other directories may refer to
 it. The contents of inline slices are not sent either: the mount reads them on demand.
 
 A partial lease begins with the directory alone. The mount then loads the entries that it needs, in small steps.

@@ -1,4 +1,4 @@
-"""The part of a volume that a tenant's request concerns. The request recalls no leases outside it."""
+"""The part of a volume that a tenant's request concerns. The request does not wait for leaseholders outside it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from keelfs.core.txn import ReadTxn
 
 
 class Region:
-    """The trees below the directories `tops`, regardless of permissions. Caches results, so discard it when the
-    state changes.
+    """The directories `tops` and everything below them, regardless of permissions.
+
+    Results are cached, so the object is valid only until the state changes.
     """
 
     def __init__(self, txn: ReadTxn, tops: Collection[int]) -> None:
@@ -20,8 +21,9 @@ class Region:
         self._inside = dict.fromkeys(tops, True)
 
     def contains(self, directory: int) -> bool:
-        """Whether a directory is in the region. Also True if it is removed or damaged, because a needless recall is
-        harmless.
+        """Whether a directory is in the region.
+
+        A removed or damaged directory counts as inside, because a needless recall is harmless.
         """
         visited, inside = [], False
         try:

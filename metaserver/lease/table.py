@@ -163,9 +163,7 @@ class LeaseTable:
         return ino in self._held.get(session, ())
 
     def hidden_among(self, session: int, directories: frozenset[int]) -> frozenset[int]:
-        """Return the subset of `directories` that other sessions have leased. The leader's attributes for these may
-        be stale.
-        """
+        """Return the `directories` that other sessions have leased, and whose attributes at the leader may thus be stale."""
         return frozenset(filter(self._leases.__contains__, directories)) - self._held.get(session, set())
 
     def others_hold(self, session: int) -> bool:
@@ -184,8 +182,8 @@ class LeaseTable:
         return list(filter(Region(self._txn, (directory,)).contains, self._in_trash))
 
     def covers(self, item: Item, result: Result) -> bool:
-        """Whether the change was made under a lease that its session still holds, so that no other mount needs an
-        invalidation.
+        """Whether the change was made under a lease that its session still holds. If so, no other mount has the old state
+        cached.
         """
         inode = result.parent or result.inode
         # A late session has lost leases, and other mounts may have cached those directories since.
@@ -247,7 +245,7 @@ class LeaseTable:
         """Whether the session has leases, or changes that it made under earlier ones."""
         return session in self._held or session in self._late
 
-    def may_go_on(self, session: int) -> bool:
+    def may_use_leases(self, session: int) -> bool:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
 
@@ -295,8 +293,8 @@ class LeaseTable:
         self._leases[ino] = lease
         if lease.in_trash:
             self._in_trash.add(ino)
-        # The claim of an earlier lease on this directory may be scheduled for deletion, which would leave this lease without
-        # one.
+        # The claim from this session's earlier lease on the directory may be scheduled for deletion. Cancel that, or the new
+        # lease would lose its claim.
         self.claims.keep(lease.session, ino)
         self._held.setdefault(lease.session, set()).add(ino)
         self.headroom.count_lease(lease.session, lease.scope, 1)
@@ -318,7 +316,7 @@ class LeaseTable:
 
     # --- recalling ---
 
-    def in_the_way(self, session: int, directories: Iterable[int]) -> list[RecallKey]:
+    def conflicting_recalls(self, session: int, directories: Iterable[int]) -> list[RecallKey]:
         """Return the recalls that must finish before this session may use the directories.
 
         Conflicting leases that have not been sent yet are dropped instead, because their holders cannot have used them.
@@ -360,25 +358,27 @@ class LeaseTable:
                 recall.waiting.append(answered)
         answered()
 
-    async def answered(self, recall_keys: Sequence[RecallKey]) -> None:
+    async def await_recalls(self, recall_keys: Sequence[RecallKey]) -> None:
         """Start these recalls, and wait until all are answered or revoked."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.wait(recall_keys, partial(settle, done, None))
         await done
 
-    def everything(self, volume: int, tops: Collection[int] = ()) -> list[RecallKey]:
+    def full_recalls(self, volume: int, tops: Collection[int] = ()) -> list[RecallKey]:
         """Return a recall of EVERYTHING for each leaseholder in the trees at `tops`, and each session in the grace period."""
         return [(session, EVERYTHING) for session in (*self.leaseholders_in(volume, tops), *self._awaited.get(volume, ()))]
 
-    async def reported(self, volume: int = 0, tops: Collection[int] = ()) -> None:
+    async def await_reports(self, volume: int = 0, tops: Collection[int] = ()) -> None:
         """Wait until the leaseholders have written back all changes that they made before this call. They keep their leases.
 
         After an election, this also waits for the volume's grace period. With `volume` 0, it asks the leaseholders of all
         volumes and skips the grace periods, so that an unreachable mount does not delay a listing of the volumes.
         """
         while recall_keys := self.grace(volume):
-            await self.answered(recall_keys)
-        await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
+            await self.await_recalls(recall_keys)
+        await self.await_recalls(
+            [(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)]
+        )
 
     def _start_recall(self, key: RecallKey, waiting: list[Callable[[], None]]) -> None:
         session, target = key

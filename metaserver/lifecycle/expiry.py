@@ -122,8 +122,8 @@ class Expirer:
         Returns False if a lease was revoked instead of returned, because its holder may then have any file open.
         """
         while recalls := self.leases.grace(volume):
-            await self.leases.answered(recalls)
-        await self.leases.answered(self.leases.in_the_way(0, directories))
+            await self.leases.await_recalls(recalls)
+        await self.leases.await_recalls(self.leases.conflicting_recalls(0, directories))
         return not self.leases.claims.blocker(volume, directories)
 
     async def _inspect(self, due: DueEntry, pending: PendingRemoval) -> set[int] | SkipReason:
@@ -132,7 +132,7 @@ class Expirer:
         assert due_unit is not None
         age_s = max(selection.unused_ns or 0, selection.unmodified_ns or 0) / 1e9
         since_s = asyncio.get_running_loop().time() - min(age_s, _REPORTED_S)
-        unit = due_unit.afresh(self.resources.store)
+        unit = due_unit.reloaded(self.resources.store)
         inodes: set[int] = set()
         parts: list[WalkedEntry] = []
         walk = unit.survey(self.resources.store, self.writes.wall_ns, due_unit.entries)

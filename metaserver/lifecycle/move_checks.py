@@ -40,9 +40,9 @@ class FileUsers:
         """Wait until the leader knows which of these files are open: wait out any failover, and recall their leases."""
         await self.orphans.await_open_files(volume)
         while recalls := self.leases.grace(volume):
-            await self.leases.answered(recalls)
+            await self.leases.await_recalls(recalls)
         directories = {directory for move in batch for _, directory, _ in move.chunks}
-        await self.leases.answered(self.leases.in_the_way(0, directories))
+        await self.leases.await_recalls(self.leases.conflicting_recalls(0, directories))
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class MoveChecks:
     async def _is_in_use(self, due_unit: Unit, cutoffs: Cutoffs) -> bool:
         """Whether any part of a unit is open, or was changed or read since the walk."""
         if due_unit not in self._units_in_use:
-            unit = due_unit.afresh(self.txn)
+            unit = due_unit.reloaded(self.txn)
             are_open = [
                 self._may_be_open(part) async for part in paced(unit.survey(self.txn, cutoffs.wall_ns, due_unit.entries))
             ]

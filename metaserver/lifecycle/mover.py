@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.chance import CHANCE
-from keelfs.base.events import News, wait_at_most
+from keelfs.base.events import Notifier, wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks, run_together
@@ -78,7 +78,7 @@ class Mover:
         self.writes: Final = writes
         self.users: Final = users
         self.mirrors: Final = mirrors
-        self.news: Final = News()
+        self.news: Final = Notifier()
         self._volumes: dict[int, VolumeMover] = {}
 
     def of(self, volume: int) -> VolumeMover:
@@ -87,8 +87,9 @@ class Mover:
         return self._volumes[volume]
 
     def plan(self, volume: int) -> MovePlan:
-        """Create an empty plan for a pass. It may use half of the memory that other volumes' plans leave free.
-        Raises FsError.
+        """Create an empty plan for a pass. Raises FsError.
+
+        The plan may use half of the memory that the plans of other volumes leave free.
         """
         txn = self.resources.store
         used_chunks = sum(mover.planned_chunks for number, mover in self._volumes.items() if number != volume)
@@ -133,14 +134,14 @@ class VolumeMover:
             plan.note_stuck(failure.detail)
         self._planned_index = self._mover.resources.last_record()
         self._plan = plan if plan.moves else None
-        self._mover.news.tell()
+        self._mover.news.notify_all()
         await self._mover.news.until(lambda: self._plan is not plan, SHORT_PLAN_S)
 
     def hurry(self) -> None:
         """Work on the recalls now, and try the failed ones again."""
         self._poll_at_s, self._pause_s, self._failure = 0.0, _POLL_MIN_S, None
         self._failures.clear()
-        self._mover.news.tell()
+        self._mover.news.notify_all()
 
     def failure_of(self, slice_id: int) -> FsError | None:
         """Why the last attempt to change a slice has failed."""
@@ -247,7 +248,7 @@ class VolumeMover:
         finally:
             if self._plan is plan:
                 self._plan = None
-            self._mover.news.tell()
+            self._mover.news.notify_all()
 
     async def _await_turn(self, plan: MovePlan, target: PricedClass) -> bool:
         """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
@@ -255,7 +256,7 @@ class VolumeMover:
             await self._poll()
             mirrors = self._mover.mirrors.progress() if target.is_archive else ()
             is_mirror_behind = any(may_lack_data(mirror, plan.volume, self._planned_index) for mirror in mirrors)
-            plan.waits_for(NotMoved.MIRROR if is_mirror_behind else NotMoved.QUEUED)
+            plan.set_wait_reason(NotMoved.MIRROR if is_mirror_behind else NotMoved.QUEUED)
             if self._plan is not plan or not is_mirror_behind:
                 return self._plan is plan
             await asyncio.sleep(_MIRROR_S)
@@ -306,7 +307,7 @@ class VolumeMover:
     async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
         """Move a slice, or return why not. The class that the store reports goes into `outcome`, for later passes."""
         change = ClassChange(move.slice, move.size, move.target.name)
-        recorded_class = plan.present(move.slice).name
+        recorded_class = plan.current_class(move.slice).name
         if slice_classes.change_of(self._txn, self.volume, move.slice) != change:
             return NotMoved.IN_USE
         actual_class = await objects.first_class(change)
@@ -316,7 +317,7 @@ class VolumeMover:
             reason = NotMoved.ELSEWHERE
         elif actual_class == recorded_class and (stored := await objects.store.stored_bytes(first_block)) == REFERENCE_BYTES:
             reason = NotMoved.IMPORTED
-        elif actual_class == recorded_class and not plan.pays(move, stored / first_block.size):
+        elif actual_class == recorded_class and not plan.saves_money(move, stored / first_block.size):
             reason = NotMoved.NO_SAVING
         else:
             await objects.move(change)

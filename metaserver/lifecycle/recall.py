@@ -45,8 +45,9 @@ class TreeRecall:
         self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of an owner
 
     async def run(self, top: Inode, turns: asyncio.Lock) -> admin_pb2.RecallFilesReply:
-        """Start the recalls for the tree at `top`, and return their progress. Raises FsError, CorruptState,
-        ReplicationError.
+        """Start the recalls for the tree at `top`, and return their progress.
+
+        Raises FsError, CorruptState, ReplicationError.
         """
         async for _ in paced(self._walk(top), turns=turns):
             if len(self._batch) >= BATCH_SLICES:

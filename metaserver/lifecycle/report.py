@@ -10,7 +10,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import MoveTally
-from keelfs.core.lifecycle.series import Kept, Refusal
+from keelfs.core.lifecycle.series import KeepReason, Refusal
 from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.protos import policy_pb2
 
@@ -66,7 +66,7 @@ class PassReport:
     due_to_move: int = 0
     moves: MoveTally = field(default_factory=MoveTally)
     skipped: Counter[SkipReason] = field(default_factory=Counter)
-    kept: Counter[Kept] = field(default_factory=Counter)
+    kept: Counter[KeepReason] = field(default_factory=Counter)
     error: str = ""
     ended_ns: int = 0
     refused: RefusalExamples = field(default_factory=RefusalExamples)

@@ -35,7 +35,7 @@ _log = get_logger(__name__)
 #: The time from the end of a pass to the start of the next.
 INTERVAL_NS: Final = 3600 * 10**9
 #: The interval between scans for due jobs.
-LOOK_S: Final = 60.0
+SCAN_INTERVAL_S: Final = 60.0
 #: The limit on concurrent jobs. Hourly jobs and jobs that commands request are counted separately, so neither kind can starve
 #: the other.
 JOBS_MAX: Final = 8
@@ -68,7 +68,7 @@ class PolicyRunner:
         """Run the jobs when they are due, until cancelled."""
         try:
             while True:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(SCAN_INTERVAL_S)
                 await self.start_due()
         finally:
             self._has_ended = True
@@ -163,7 +163,7 @@ class PolicyRunner:
         report.policy = self._policy_text(ino)
         require_writable(self._txn, volume)
         top = footprint.find(txn, ino)
-        if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
+        if top is None or not policy_index.live_ancestors(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
         cutoffs = self._mover.resources.cutoffs(volume)
         findings = due.due(txn, top, policy, cutoffs, on_refusal=report.note_refusal, kept=report.kept)

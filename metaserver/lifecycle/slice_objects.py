@@ -95,6 +95,8 @@ async def require_keys(resources: ServerResources, volume: Volume) -> None:
         async with asyncio.timeout(_CHECK_S):
             await SliceObjects.of(resources, volume).require_access()
     except (FsError, TimeoutError) as error:
-        why = error.detail if isinstance(error, FsError) else "the store does not answer"
+        reason = error.detail if isinstance(error, FsError) else "the store does not answer"
         advice = "Give every metadata server the store's keys, as for a mount"
-        raise FsError(errno.EIO, f"the servers move the data, but the leader cannot use the store ({why}). {advice}") from error
+        raise FsError(
+            errno.EIO, f"the servers move the data, but the leader cannot use the store ({reason}). {advice}"
+        ) from error

@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class TokenOwner(NamedTuple):
-    """A token within its identity. `place`: its volume and directory."""
+    """Identifies a token among those of its identity. `place` is the token's volume and directory."""
 
     place: bytes = b""
     label: str = ""
@@ -47,8 +47,9 @@ def reserves(limit: int) -> tuple[int, int]:
 
 
 def excess(items: Iterable[tuple[TokenOwner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
-    """Yield (items, fair share) for each token that uses its fair share or more. Yields nothing if the total is
-    below `limit`.
+    """Yield (items, fair share) for each token that uses its fair share or more.
+
+    Yields nothing if the total is below `limit`.
     """
     places: dict[bytes, dict[str, list[_T]]] = {}
     for (place, label), item in items:
@@ -81,7 +82,7 @@ def largest(items: Iterable[_T], size: Callable[[_T], int], limit: float) -> Ite
 
 
 class FairQueue(Generic[_T]):
-    """An ordered set that is round robin among directories and among their tokens, and first in, first out for each token."""
+    """An ordered set that iterates round robin over directories and their tokens. Each token's items are FIFO."""
 
     def __init__(self) -> None:
         self._places: OrderedDict[bytes, OrderedDict[str, OrderedDict[_T, None]]] = OrderedDict()

@@ -22,15 +22,16 @@ _DRAIN: Final = 20.0  # seconds that it takes to drain one second from a bucket
 #: Above this many seconds of delay, a client loses the right to cache. A mount that dies or freezes once stays below.
 DELAY_MAX_S: Final = LEASE_S + 1.0
 UNCACHED_S: Final = 60.0
-#: If a client's changes in one entry take longer than this, it may have only CHANGES_S worth in flight, but at least one.
+#: A client whose changes take longer than this in one entry is paced: its changes in flight may together take only CHANGES_S,
+#: but one change is always allowed.
 LONG_S: Final = 0.02
-_CHEAP_S: Final = 0.0005  # a change that needs no pacing
+_CHEAP_S: Final = 0.0005  # changes that are faster than this never cause pacing
 CHANGES_S: Final = 0.01
 PACED_MAX_S: Final = 60.0
 #: Changes that are faster than this are not measured, because the size of an entry bounds their total cost.
 ORDINARY_S: Final = 150e-6
-#: The initial limit on a client's changes in flight. As in TCP's slow start, each result raises the limit by one while the
-#: client is waiting for it.
+#: The initial limit on a client's changes in flight. As in TCP's slow start, each result raises the limit by one, as long as
+#: the client keeps hitting it.
 CHANGES_FIRST: Final = 8
 
 
@@ -46,14 +47,14 @@ class Throttle:
     changes_max: float = math.inf
     paced_max: float = math.inf  # the ceiling for `changes_max`
     is_waiting: bool = False  # whether the client has hit `changes_max` since the last review
-    first_max: float = math.inf
+    first_max: float = math.inf  # the initial `changes_max`, to which an unused limit decays
 
-    def answered(self, count: int) -> None:
+    def record_answers(self, count: int) -> None:
         self.changes -= count
         if self.is_waiting:
             self.changes_max = min(self.changes_max + count, self.paced_max)
 
-    def delayed(self, seconds: float, now_s: float) -> float:
+    def record_delay(self, seconds: float, now_s: float) -> float:
         """Record that other mounts waited `seconds` for this client's acknowledgements. Returns the delay now in its bucket."""
         self.delay_until_s = max(self.delay_until_s, now_s) + seconds * _DRAIN
         delay_s = (self.delay_until_s - now_s) / _DRAIN
@@ -61,7 +62,7 @@ class Throttle:
             self.uncached_until_s = max(now_s + UNCACHED_S, self.delay_until_s - DELAY_MAX_S * _DRAIN)
         return delay_s
 
-    def applied(self, count: int, seconds: float, now_s: float) -> None:
+    def record_cost(self, count: int, seconds: float, now_s: float) -> None:
         """Record that `count` changes of this client took `seconds` of CPU time in one entry, and pace the client if needed."""
         if seconds <= _CHEAP_S * count:
             return
@@ -72,8 +73,9 @@ class Throttle:
             self.paced_until_s = min(max(self.paced_until_s, now_s) + seconds * _DRAIN, now_s + PACED_MAX_S)
 
     def review(self, now_s: float) -> bool:
-        """Expire the pacing and decay an unused limit. Call this about once a second. Returns False if the record can be
-        dropped.
+        """Expire the pacing and decay an unused limit. Call this about once a second.
+
+        Returns False if this object can be discarded.
         """
         if self.paced_until_s <= now_s:
             self.paced_max = math.inf

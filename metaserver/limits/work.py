@@ -40,12 +40,12 @@ _NAME: Final = 1.2
 #: This many directory levels, and one account, are free, because an ordinary change needs them too.
 _LEVELS_FREE: Final = 32
 _SIZE: Final = int(ops.SetAttrValid.SIZE)
-_CHUNK_EXTENTS: Final = 4  # a record is as much work as this many of its extents
+_CHUNK_EXTENTS: Final = 4  # reading a chunk's record costs as much as this many extents
 _BARRIERS: Final = 128  # the cost of comparing the ancestors of two directories (core/tree/barriers.py)
 _LOCK_BYTES: Final = 37
 
 
-def listed(op: ops.Op) -> int:
+def count_list_elements(op: ops.Op) -> int:
     """Return the number of elements in an operation's lists, which is the work that is known without reading the state."""
     count = 0
     for name in _SHAPES[type(op)].lists:
@@ -76,7 +76,7 @@ class Work:
             self._all_added.append(work.added)
 
     def add(self, item: ops.Item) -> float:
-        """Count a change. Returns the part of its work that `listed` does not show."""
+        """Add a change to the estimate. Returns the part of its work that `count_list_elements` does not cover."""
         op, known_directories = item.op, len(self._depths)
         shape = _SHAPES[type(op)]
         # Applying an item deletes the results that it acknowledges. For a session's first item, machine.FORGET_MAX bounds that
@@ -84,7 +84,7 @@ class Work:
         units: float = max(item.acked_seq - self._acked.get(item.session, item.acked_seq), 0) >> 4
         self._acked[item.session] = item.acked_seq
         try:
-            walks = self._enter(shape, op) if shape.parents else 0
+            walks = self._record_parent_depths(shape, op) if shape.parents else 0
             if shape.charged:
                 walks += 1
                 units += self._of_names(getattr(op, shape.charged))
@@ -101,7 +101,7 @@ class Work:
         )
         if shape.is_buffered:  # a buffered operation reads and writes the accounts again
             units += min(max(self.levels + self._earlier_levels, 0), known_directories) * _ACCOUNT
-        self.units += units + (listed(op) if shape.lists else 0)
+        self.units += units + (count_list_elements(op) if shape.lists else 0)
         return units
 
     def add_record(self, record: ops.MirrorRecord) -> None:
@@ -119,7 +119,7 @@ class Work:
 
     # --- directories ---
 
-    def _enter(self, shape: _Shape, op: Any) -> int:
+    def _record_parent_depths(self, shape: _Shape, op: Any) -> int:
         """Record the depths of an operation's parent directories. Returns how many times the operation walks up the tree."""
         parents = set()
         limit = len(self._depths) + 2 * ancestors.REACH  # the core refuses an operation that visits more directories
@@ -131,17 +131,20 @@ class Work:
         if shape.links:
             self._pending_records(keys.links(op.ino), 1)
         if shape.removes:
-            self._enter_last_name(shape, op)
+            self._record_last_name_depth(shape, op)
         if not shape.has_steps:
             return len(parents)
         if next(self._txn.scan(keys.BACKLOG), None) is not None:  # backlogs are rare, so this saves two reads for each step
             for step in op.steps:
                 if _SHAPES[type(step)].removes and len(self._depths) <= limit:
-                    self._enter_last_name(_SHAPES[type(step)], step)
+                    self._record_last_name_depth(_SHAPES[type(step)], step)
         return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)  # new files share their walk
 
-    def _enter_last_name(self, shape: _Shape, op: Any) -> None:
-        """Record the depth of the directory that has a file's last name after a removal, which a backlog would charge."""
+    def _record_last_name_depth(self, shape: _Shape, op: Any) -> None:
+        """Record the depth of the directory that keeps a hard-linked file's last name after a removal.
+
+        If the file has a backlog, the removal charges that directory.
+        """
         parent, name = (op.parent2, op.name2) if shape.moves else (op.parent, op.name)
         entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
         if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
@@ -218,7 +221,7 @@ class Work:
         return self._extents(op.ino, op.size, FILE_SIZE_MAX) // 2 if op.valid & _SIZE else 0
 
     def of_fallocate(self, op: ops.Fallocate) -> int:
-        count = self._extents(op.ino, op.offset, FILE_SIZE_MAX)  # a shift moves all that follows
+        count = self._extents(op.ino, op.offset, FILE_SIZE_MAX)  # collapsing or inserting a range moves all later extents
         self._pending_records(keys.chunks(op.ino), 2 + count)
         return count // 2 + min(op.length // CHUNK_BYTES, WORK_MAX)
 

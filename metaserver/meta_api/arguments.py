@@ -167,7 +167,7 @@ def _acl_entry(entry: api.AclEntry) -> acl.AclEntry:
 
 
 def _text(request: Any, field: str, bytes_max: int, too_long: int) -> bytes:
-    """The bytes of a text field or its `raw_` twin."""
+    """Return the bytes of a text field, or of its `raw_` variant. `too_long` is the errno for an oversized value."""
     try:
         return _bounded(field, text_names.read(request, field), bytes_max, too_long)
     except ValueError as error:

@@ -95,9 +95,7 @@ class CallSession:
             self._loop.call_soon(self._receive)
 
     def _receive(self) -> None:
-        """Deliver the stream's answers. Notifications are ignored, because they concern only caches, locks and file
-        contents.
-        """
+        """Deliver the stream's answers, and ignore its notifications, which concern only caches, locks and contents."""
         self._is_receive_due = False
         for frame in map(pb.ServerFrame.FromString, self._stream.gather()):
             for response in frame.responses:

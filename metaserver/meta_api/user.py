@@ -88,8 +88,11 @@ class User:
 
     @asynccontextmanager
     async def _file(self, location: Location) -> AsyncIterator[int]:
-        """Resolve a path for a request. Unlike the kernel, a call does not hold the file, so a rename may replace and free it
-        in between. ENOENT would then be wrong, because the name has existed all the time."""
+        """Resolve a path for a request, and turn ENOENT into EAGAIN if the file is replaced meanwhile.
+
+        Unlike the kernel, a call holds no reference to the file, so a rename may replace and free it before the request runs.
+        ENOENT would then be wrong, because the name existed throughout.
+        """
         ino = await self._resolve(location)
         try:
             yield ino

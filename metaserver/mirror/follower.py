@@ -94,7 +94,7 @@ class Follower:
         # Set if this mirror's history diverges from that of the cluster at the source's addresses, until records arrive again.
         self.has_other_history = False
         self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
-        self.replaced: Fence | None = None  # the record that fences the source: every earlier one is here
+        self.replaced: Fence | None = None  # set on reaching the source's fence; all earlier records are applied
         self.proposing = asyncio.Lock()  # while it is held, the state does not change
 
     def prefer(self, address: str) -> None:
@@ -150,7 +150,7 @@ class Follower:
         otherwise returns the seconds until the next attempt."""
         try:
             if fence.cluster != self._resources.cluster_id():
-                await new_source.turn(self._resources, self.proposing, fence.source)
+                await new_source.switch_source(self._resources, self.proposing, fence.source)
             elif isinstance(fence, Fence) and fence.store:
                 await self._take_over(fence)
             else:
@@ -198,12 +198,12 @@ class Follower:
                 if not batch.trouble:
                     self._followed_s = self.source_report.at_s
                 if batch.last:
-                    await self._take(batch, position)
+                    await self._apply_batch(batch, position)
 
-    async def _take(self, batch: changelog_pb2.Batch, position: mirror.Mirror) -> None:
+    async def _apply_batch(self, batch: changelog_pb2.Batch, position: mirror.Mirror) -> None:
         """Log and apply a batch of the source's records. Raises _Replaced at a fence, and _Halted if the mirror halts."""
         raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
-        entries = grouped(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, position))
+        entries = group_into_entries(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, position))
         next_entry = next(entries, None)
         while next_entry is not None:
             fence = _fence(next_entry[0])
@@ -268,7 +268,7 @@ def _mirrored(records: Iterable[changelog_pb2.Record], position: mirror.Mirror) 
     for record in records:
         entry = log_format.decode_entry(record.index, record.payload)
         counters = tuple(record.counters)
-        filtered = mirror.mine(position, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
+        filtered = mirror.filter_record(position, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
         if not filtered.payload:
             empty = replace(filtered, previous=empty.previous) if empty is not None else filtered
             continue
@@ -280,7 +280,7 @@ def _mirrored(records: Iterable[changelog_pb2.Record], position: mirror.Mirror) 
         yield empty
 
 
-def grouped(txn: ReadTxn, records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:
+def group_into_entries(txn: ReadTxn, records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:
     """Group records into entries of this cluster's log, within its limits of size and work. A fence starts a new entry."""
     items: list[Item] = []
     size, work = 0, Work(txn)

@@ -3,7 +3,7 @@
 Reads of files are answered from the mirror's state. Everything else belongs to the source: changes, locks, quota reservations,
 open files. It is forwarded unchanged on a separate stream, under the client's own session.
 
-    client --frame--> pass_on --+--> answered here: names, attributes, extents
+    client --frame--> forward --+--> answered here: names, attributes, extents
                                 +--> the source --ServerFrame--> held back until this state has caught up --> client
 
 Rules
@@ -43,11 +43,13 @@ from keelfs.protos.meta_pb2 import End
 from keelfs.protos.session_limits import HELD_MAX
 from keelfs.raft.errors import ReplicationError
 
-#: Requests answered here. An `open` is also sent to the source, which must not reap the file.
-HERE: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
+#: The requests that the mirror answers itself. An `open` is also sent to the source, which must not reap the file.
+LOCAL_KINDS: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
 _OPENING: Final = requests_that(Does.OPEN)
 #: Notifications of the source that this node cannot generate itself.
-_PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "quota_wanted"))
+_FORWARDED_NOTIFICATIONS: Final = frozenset(
+    ("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "quota_wanted")
+)
 
 #: How long a read with strong consistency waits for the source's state.
 CONFIRM_S: Final = 10.0
@@ -141,7 +143,7 @@ class ForwardedSession:
 
     # --- to the source ---
 
-    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, frame: meta_pb2.ClientFrame) -> None:
         # Forward a heartbeat. Reads are answered here, so the session of a mount that only reads would otherwise expire at the
         # source.
         if asyncio.get_running_loop().time() - self._sent_s > self._ttl_s / 6:
@@ -150,7 +152,7 @@ class ForwardedSession:
     def renew(self, stream: Stream) -> bool:
         return False
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
+    def forward(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         local_requests, forwarded_count = [], 0
         # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
@@ -160,16 +162,16 @@ class ForwardedSession:
         for raw in requests:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
-            if kind is None or (kind in HERE and (guard is None or guard.allows(request, kind))):
+            if kind is None or (kind in LOCAL_KINDS and (guard is None or guard.allows(request, kind))):
                 local_requests.append(raw)
             else:
-                source_frame.requests.append(self._expect_read(request, kind) if kind in HERE else raw)
+                source_frame.requests.append(self._expect_read(request, kind) if kind in LOCAL_KINDS else raw)
                 forwarded_count += 1
                 if self._source is not None and (kind in _OPENING or request.lookup.hold):
-                    self._holds.opening_by_name(request.id)
+                    self._holds.record_open_by_name(request.id)
             if kind == "open" and self._source is not None:
                 request_id = next(self._own_ids)
-                self._holds.opening(request_id, request.open.ino)
+                self._holds.record_open(request_id, request.open.ino)
                 open_request = meta_pb2.Open(ino=request.open.ino, flags=request.open.flags, cred=request.open.cred)
                 source_frame.requests.append(meta_pb2.Request(id=request_id, open=open_request).SerializeToString())
         if self._source is None:
@@ -220,7 +222,7 @@ class ForwardedSession:
     # --- from the source (client_stream.Receiver) ---
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
-        released = [ino for response in frame.responses for ino in self._holds.answered(response)]
+        released = [ino for response in frame.responses for ino in self._holds.on_response(response)]
         for start in range(0, len(released), wire.RELEASED_MAX):
             self._send(meta_pb2.ClientFrame(released=released[start : start + wire.RELEASED_MAX]))
         # Hold the frame until this mirror has applied its index. Otherwise the mount's next read, which is answered here, could
@@ -236,7 +238,7 @@ class ForwardedSession:
     def ended(self, ended: Disconnected) -> None:
         self._end(ending_of(ended))
 
-    def look(self) -> None:
+    def check_source(self) -> None:
         """Ping a silent source, and disconnect if it does not answer. Called once a second."""
         if self._source is None:
             return
@@ -277,13 +279,15 @@ class ForwardedSession:
             elif response.id in self._waiters_by_request:
                 self._notify_waiters(self._waiters_by_request.pop(response.id), None)
         for notification in frame.notifications:
-            if notification.WhichOneof("what") in _PASSED_ON:
+            if notification.WhichOneof("what") in _FORWARDED_NOTIFICATIONS:
                 stream.frame.notifications.append(notification)
         stream.wake()
 
     def _watch(self, stream: Stream, response: meta_pb2.Response, kind: str, directory: int) -> None:
-        """Watch the inodes in an answer of the source, whose invalidations do not reach the mount (invariant L11). Names may
-        have changed here since, so the mount must not cache them."""
+        """Watch the inodes in an answer from the source, because the source's invalidations do not reach the mount (L11).
+
+        The mirror may have applied changes of names since that answer, so the mount must not cache any names from it.
+        """
         for attr in filter(None, (response.attr, *(entry.attr for entry in response.entries))):
             watch_answer(self._interest, self._txn, stream, kind, attr)
         if directory:

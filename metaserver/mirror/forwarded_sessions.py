@@ -67,7 +67,7 @@ class ForwardedSessions:
         self._reports = reports
         self._clock = resources.clock
         self._forwarded_sessions: set[ForwardedSession] = set()
-        self._stand_ins: set[int] = set()  # local sessions that should be forwarded
+        self._stand_ins: set[int] = set()  # local sessions that must reattach when the source is back
         self._is_release_due = False
         self._credentials = self._source.credentials()
 
@@ -101,14 +101,14 @@ class ForwardedSessions:
         self._forwarded_sessions.add(forwarded)
         return forwarded
 
-    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         if attach.consistency != meta_pb2.LOCAL:
             self._stand_ins.add(session.id)
 
     def reattached(self, session: int) -> None:
         """Do nothing, because a mirror does not track reattaching sessions."""
 
-    def left(self, forwarded: Forwarded) -> None:
+    def on_stream_ended(self, forwarded: Forwarded) -> None:
         self._forwarded_sessions -= {forwarded}
         forwarded.leave()
 
@@ -129,7 +129,7 @@ class ForwardedSessions:
             await asyncio.sleep(_CHECK_INTERVAL_S)
             self._check_certificates()
             for forwarded in tuple(self._forwarded_sessions):
-                forwarded.look()
+                forwarded.check_source()
             if not self._is_reachable():
                 continue
             for forwarded in tuple(self._forwarded_sessions):
@@ -143,7 +143,7 @@ class ForwardedSessions:
 
     async def close(self) -> None:
         for forwarded in tuple(self._forwarded_sessions):
-            self.left(forwarded)
+            self.on_stream_ended(forwarded)
         await self._source.aclose()
 
     # --- internals ---

@@ -37,10 +37,10 @@ _TROUBLE_CHARS_MAX: Final = 500
 
 
 class _LastReport(NamedTuple):
-    """A mirror's last report. The mirror no longer needs objects that were queued for deletion up to the time `has_ns`."""
+    """A mirror's last report. The mirror no longer needs objects that were queued for deletion up to `caught_up_ns`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
-    has_ns: int
+    caught_up_ns: int
     at_s: float
     through: str
     trouble: str
@@ -56,7 +56,7 @@ class MirrorProgress(NamedTuple):
     cluster: str
     source: str
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
-    has_ns: int
+    caught_up_ns: int
     silent_s: float | None
     lapsed: bool
     through: str = ""
@@ -109,11 +109,11 @@ class Mirrors:
         positions.check(cluster, source, node, held)
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
-        has_ns = machine.last_time(self._txn) if complete else now_ns - 1
+        caught_up_ns = machine.last_time(self._txn) if complete else now_ns - 1
         # The index can go backwards, because during its first data copy a mirror reports only the progress of its metadata.
         if cluster in self._last_reports and index < self._last_reports[cluster].index:
             self._complete_s.pop(cluster, None)
-        self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through, trouble[:_TROUBLE_CHARS_MAX])
+        self._last_reports[cluster] = _LastReport(index, caught_up_ns, self._clock(), through, trouble[:_TROUBLE_CHARS_MAX])
         if complete:
             self._complete_s[cluster] = self._clock()
         position = next((stored for stored in positions.all_positions(self._txn) if stored.cluster == cluster), None)
@@ -144,10 +144,12 @@ class Mirrors:
             progress = _progress_from_state(position)._replace(lapsed=position.cluster in self._lapsed)
             if (last := self._last_reports.get(position.cluster)) is not None:
                 silent_s = self._clock() - last.at_s
-                progress = progress._replace(index=last.index, has_ns=last.has_ns, silent_s=silent_s, through=last.through)
+                progress = progress._replace(
+                    index=last.index, caught_up_ns=last.caught_up_ns, silent_s=silent_s, through=last.through
+                )
             yield progress
 
-    def described(self) -> Iterator[changelog_pb2.KnownMirror]:
+    def statuses(self) -> Iterator[changelog_pb2.KnownMirror]:
         """Yield the status of each mirror, for operators."""
         now_s = self._clock()
         for progress in self.progress():
@@ -157,25 +159,27 @@ class Mirrors:
             else:
                 message.silent_ms = int((now_s - self._began_s) * 1000)
                 if not message.announced:  # the mirror may have been down since its last logged report
-                    message.lag_ms = max(message.lag_ms, (self._writes.now_ns - progress.has_ns) // 1_000_000)
+                    message.lag_ms = max(message.lag_ms, (self._writes.now_ns - progress.caught_up_ns) // 1_000_000)
             if progress.cluster in self._complete_s:  # idle time before the first missing change does not count as lag
                 message.lag_ms = min(message.lag_ms, int((now_s - self._complete_s[progress.cluster]) * 1000))
             message.lacks.update(_lacks(self._txn, progress))
             yield message
 
     def needed_ns(self) -> int | None:
-        """The latest log timestamp up to which slices queued for deletion may be deleted; None: no limit."""
-        return min((progress.has_ns for progress in self.progress() if not progress.lapsed), default=None)
+        """Return the log timestamp up to which queued slices may be deleted, or None if no mirror limits deletion."""
+        return min((progress.caught_up_ns for progress in self.progress() if not progress.lapsed), default=None)
 
     @property
     def lapsed(self) -> list[str]:
         """The mirrors whose retention has lapsed."""
         return sorted(self._lapsed)
 
-    def look(self) -> None:
+    def update_lapsed(self) -> None:
         """Update the set of mirrors whose retention has lapsed. Call this regularly."""
         newest_ns, now_s = machine.last_time(self._txn), self._clock()
-        late = {progress.cluster: progress for progress in self.progress() if newest_ns - progress.has_ns > self._retention_ns}
+        late = {
+            progress.cluster: progress for progress in self.progress() if newest_ns - progress.caught_up_ns > self._retention_ns
+        }
         self._late_since = {cluster: self._late_since.get(cluster, now_s) for cluster in late}
         lapsed = {cluster for cluster, since_s in self._late_since.items() if now_s - since_s >= self._grace_s}
         for cluster in lapsed - self._lapsed:
@@ -183,14 +187,14 @@ class Mirrors:
                 "a mirror was offline or behind for too long: deleted data is no longer kept for it",
                 mirror=cluster,
                 source=late[cluster].source,
-                behind_s=(newest_ns - late[cluster].has_ns) // 10**9,
+                behind_s=(newest_ns - late[cluster].caught_up_ns) // 10**9,
             )
         for cluster in self._lapsed - lapsed:
             _log.info("deleted data is kept for the mirror again, or it was forgotten", mirror=cluster)
         self._lapsed = lapsed
 
 
-def described_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
+def statuses_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
     """Yield the status of each mirror from the state alone, for a follower. `newest` is the index of its newest record."""
     return (_to_message(txn, _progress_from_state(position), newest) for position in positions.all_positions(txn))
 
@@ -208,7 +212,7 @@ def _to_message(txn: ReadTxn, progress: MirrorProgress, newest: int) -> changelo
         admins=progress.source,
         index=progress.index,
         behind=behind,
-        lag_ms=max(machine.last_time(txn) - progress.has_ns, 0) // 1_000_000 if behind else 0,
+        lag_ms=max(machine.last_time(txn) - progress.caught_up_ns, 0) // 1_000_000 if behind else 0,
         silent_ms=int((progress.silent_s or 0) * 1000),
         has_reported=progress.silent_s is not None,
         through=progress.through,
@@ -224,7 +228,7 @@ def _to_message(txn: ReadTxn, progress: MirrorProgress, newest: int) -> changelo
 def _lacks(txn: ReadTxn, progress: MirrorProgress) -> Iterator[tuple[str, str]]:
     """Yield (volume name, description) for each copied volume of which the mirror lacks more than the latest changes."""
     covers, incomplete = set(progress.holdings.covers), set(progress.holdings.incomplete)
-    arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > progress.has_ns} if covers else set()
+    arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > progress.caught_up_ns} if covers else set()
     for volume in reads.volumes(txn) if covers else ():
         if not volume.is_live or not covers & {positions.ALL, volume.name}:
             continue

@@ -42,7 +42,7 @@ class LocalUses:
             self._waiting[volume] = inodes  # moves the volume to the end
             request.used.extend(islice(inodes, READS_MAX))
 
-    def recorded(self, request: changelog_pb2.ReportRequest) -> None:
+    def mark_recorded(self, request: changelog_pb2.ReportRequest) -> None:
         """Forget the reads of a report that the source has recorded."""
         if (inodes := self._waiting.get(request.used_volume)) is not None:
             inodes.discard_all(request.used)

@@ -96,13 +96,13 @@ class Copying:
             if result.errno or result.again:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
-                self._committed(selection, op.ino, op.slices, result.inode.volume)
+                self._record_commit(selection, op.ino, op.slices, result.inode.volume)
             elif isinstance(op, ops.CreateFile) and result.inode is not None:
-                self._committed(selection, result.inode.ino, [op.data] if op.data else [], result.inode.volume)
+                self._record_commit(selection, result.inode.ino, [op.data] if op.data else [], result.inode.volume)
             elif isinstance(op, ops.CompactChunk):
-                self._rewritten(selection, [op.ino], op.slice, sum([length for _, length in op.ranges]))
+                self._record_compaction(selection, [op.ino], op.slice, sum([length for _, length in op.ranges]))
             elif isinstance(op, ops.Repack):
-                self._rewritten(selection, [ino for ino, _ in op.chunks], op.slice, op.size)
+                self._record_compaction(selection, [ino for ino, _ in op.chunks], op.slice, op.size)
             elif isinstance(op, ops.FinishLoad | ops.Repair) or (isinstance(op, ops.SetVolume) and op.moves_data):
                 # Force a full listing. A volume is not copied until it is loaded, and after a move its data comes from another
                 # store.
@@ -110,21 +110,20 @@ class Copying:
             elif isinstance(op, ops.ReceiveVolume) and result.first:  # the volume has arrived from another Raft group
                 self._force_full_listing()
             elif chosen.directories(position.store.only):
-                for ino in _brought(selection, op, result):
-                    self._bring(selection, ino)
+                for ino in _moved_inodes(selection, op, result):
+                    self._record_moved_inode(selection, ino)
 
-    def _committed(self, selection: Chosen, ino: int, slices: Sequence[ops.NewSlice], volume: int) -> None:
+    def _record_commit(self, selection: Chosen, ino: int, slices: Sequence[ops.NewSlice], volume: int) -> None:
         """Record the slices of a commit. This includes an existing pack, whose other files may not be selected for copying."""
         if (inode := footprint.find(self._txn, ino)) is not None and not selection.has(inode):
             return
-        for new_slice in {
-            new_slice.slice: new_slice for new_slice in slices if new_slice.slice and not new_slice.data
-        }.values():
+        uploaded = {new_slice.slice: new_slice for new_slice in slices if new_slice.slice and not new_slice.data}
+        for new_slice in uploaded.values():
             arrival = Arrival(new_slice.slice, new_slice.size, volume)
             if not new_slice.joins or arrival not in islice(reversed(self._arrivals), _RECENT):
                 self._add(arrival)
 
-    def _rewritten(self, selection: Chosen, files: Sequence[int], slice_id: int, size: int) -> None:
+    def _record_compaction(self, selection: Chosen, files: Sequence[int], slice_id: int, size: int) -> None:
         """Record a slice to which a compaction has moved data of these files."""
         inodes = [footprint.find(self._txn, ino) for ino in files]
         if selected_inode := next((inode for inode in inodes if inode is not None and selection.has(inode)), None):
@@ -132,10 +131,8 @@ class Copying:
         elif None in inodes:  # a file was deleted since, but another file may share the slice
             self._force_full_listing()
 
-    def _bring(self, selection: Chosen, ino: int) -> None:
-        """Record the slices of an existing inode that was moved into a copied tree, if it or a snapshot of it is
-        still there.
-        """
+    def _record_moved_inode(self, selection: Chosen, ino: int) -> None:
+        """Record the slices of an inode that was moved into a copied tree, if it is still there, live or in a snapshot."""
         saved = selection.saved_inode(ino)
         inode = footprint.find(self._txn, ino) or saved
         if inode is None or not selection.has(inode):
@@ -285,10 +282,8 @@ class Copying:
             return await process.wait()
 
 
-def _brought(selection: Chosen, op: ops.Op, result: Result) -> list[int]:
-    """Return the existing inodes that an operation has moved or given new contents, unless they come from a copied
-    directory.
-    """
+def _moved_inodes(selection: Chosen, op: ops.Op, result: Result) -> list[int]:
+    """Return the existing inodes that an operation has moved or given new contents, except from a copied directory."""
     moved: list[tuple[Inode | None, int]] = []
     if isinstance(op, ops.Rename):
         moved = [(result.inode, op.parent)]

@@ -28,7 +28,7 @@ from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb
 _log = get_logger(__name__)
 
 
-async def is_at(resources: ServerResources, cluster: str, addresses: str) -> bool:
+async def answers_at(resources: ServerResources, cluster: str, addresses: str) -> bool:
     """Whether the cluster with this id answers at these addresses. Raises CallFailed if none answers."""
     async with aclosing(OtherCluster(addresses, resources.config.tls, admin_pb2_grpc.AdminStub)) as other:
         return bool((await other.call("Members", admin_pb2.MembersRequest())).cluster_id == cluster)
@@ -41,7 +41,7 @@ async def relocate(resources: ServerResources, cluster: str, addresses: str) -> 
     _log.info("the source has new addresses", source=addresses)
 
 
-async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str) -> int:
+async def switch_source(resources: ServerResources, proposing: asyncio.Lock, source: str) -> int:
     """Switch this mirror to the cluster at the addresses `source`, and return the index of that cluster's promotion.
 
     Holds `proposing`, so that no records of the old source are logged meanwhile. Raises CallFailed, ReplicationError, Damaged
@@ -70,7 +70,9 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
                 if record.index < owner.at:
                     current = mirror.find(resources.store)
                     missing = [
-                        mirror.mine(current, op) for op in ops if type(op) is MirrorRecord and current and _lacks(current, op)
+                        mirror.filter_record(current, op)
+                        for op in ops
+                        if type(op) is MirrorRecord and current and _lacks(current, op)
                     ]
                     await _propose(resources, missing)
                     continue
@@ -113,7 +115,10 @@ async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]
 
 
 async def _find_start(stub: Any, index: int, promoted: int) -> int:
-    """Binary search the new owner's changelog for the index after which it has the old source's records beyond `index`."""
+    """Find where to start reading the new owner's changelog, by binary search.
+
+    Returns an index of the new owner. The old source's records beyond `index` all come after it.
+    """
     first: int = (await stub.Stat(changelog_pb2.StatRequest())).first
     low, high = max(first - 1, 0), promoted - 1
     while low < high:

@@ -173,7 +173,7 @@ class OtherCluster:
         while candidates:
             node = candidates.pop(0)
             try:
-                reply = await self.at(node, method, request, timeout_s, relay=time.monotonic() < self._relays_until_s)
+                reply = await self.call_node(node, method, request, timeout_s, relay=time.monotonic() < self._relays_until_s)
             except CallFailed as error:
                 if error.reason not in ("", "not-leader", "starting", "grants-unknown"):
                     raise
@@ -193,7 +193,7 @@ class OtherCluster:
         assert failure is not None
         raise failure
 
-    async def at(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
+    async def call_node(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
         """Call a method on one node, or with `relay` on the leader through that node. Raises CallFailed."""
         try:
             return await getattr(self._stub(self._channel_to(node)), method)(

@@ -44,7 +44,7 @@ class Reports:
         self._intermediate = OtherCluster(position.through, resources.config.tls) if position.through else None
         self.uses: Final = LocalUses(resources)
         self.lapsed = False  # the source keeps no deleted data for this mirror
-        self.trouble = ""  # why the source cannot be reached directly; empty: the last report arrived
+        self.trouble = ""  # why the last direct report to the source failed, or ""
         self._last_failure = ""  # why the last report failed on every route
 
     async def run(self) -> None:
@@ -57,7 +57,7 @@ class Reports:
             if self._intermediate is not None:
                 await self._intermediate.aclose()
 
-    async def pass_on(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
+    async def forward_report(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
         """Forward the report of another mirror that follows through this one. Raises AdminError when the source does not accept
         it."""
         if request.source_cluster != self._cluster:
@@ -73,7 +73,7 @@ class Reports:
 
     async def _report(self) -> None:
         txn = self._resources.store
-        index, now_ns = mirror.needs(txn)
+        index, now_ns = mirror.complete_up_to(txn)
         position = mirror.find(txn)
         if not index or position is None or self._follower.has_other_history:
             return
@@ -96,9 +96,7 @@ class Reports:
         self._last_failure = failure
 
     def _stall_reason(self, position: mirror.Mirror) -> str:
-        """Return the reason why the mirror is stalled, or "". Ignores short interruptions, such as an election at
-        the source.
-        """
+        """Return the reason why the mirror is stalled, or "". Short interruptions, such as elections, do not count."""
         source_report = self._follower.source_report
         if position.halted or source_report.needs_copy or self._follower.silent_s > STALLED_S:
             return position.halted or source_report.trouble
@@ -112,7 +110,7 @@ class Reports:
             return str(error)
         self.lapsed = reply.lapsed
         if reply.used_recorded:
-            self.uses.recorded(request)
+            self.uses.mark_recorded(request)
         await self._update_addresses(reply, cluster.leader)
         return ""
 

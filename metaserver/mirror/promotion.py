@@ -49,7 +49,7 @@ async def successor(resources: ServerResources) -> Any:
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
     others = [OtherCluster(position.source, resources.config.tls) for position in trusted]
     queries = [
-        asyncio.create_task(cluster.at(node, "Standing", request, QUERY_TIMEOUT_S))
+        asyncio.create_task(cluster.call_node(node, "Standing", request, QUERY_TIMEOUT_S))
         for cluster in others
         for node in cluster.source.split(",")
     ]
@@ -152,7 +152,7 @@ class Predecessor:
         self._resources = resources
         self._handover = handover
         self.fenced = False
-        self.knows_rival = False  # it answers that another cluster owns the data
+        self.knows_rival = False  # the replaced cluster reports that a third cluster owns the data
         self.trouble = "it has not been reached yet"
 
     async def run(self) -> None:

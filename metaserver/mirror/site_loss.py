@@ -36,7 +36,10 @@ class MirrorCoverage(NamedTuple):
 
 
 def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
-    """The mirror's lag, or its silence if that is longer: a mirror that had everything may be gone by now."""
+    """Return the mirror's lag in seconds, or the time since its last report if that is longer.
+
+    A mirror that was up to date at its last report may have been lost since.
+    """
     return max(mirror.lag_ms, mirror.silent_ms) / 1000
 
 

@@ -25,7 +25,7 @@ class SourceHolds:
     def __len__(self) -> int:
         return len(self._opens) + len(self._by_name) + len(self._ready)
 
-    def opening(self, request_id: int, ino: int) -> None:
+    def record_open(self, request_id: int, ino: int) -> None:
         """Record an open that goes to the source. Request IDs must be increasing."""
         self._opens[request_id] = ino
         self._counts[ino] = self._counts.get(ino, 0) + 1
@@ -34,7 +34,7 @@ class SourceHolds:
             self._waiting[ino] = self._last_open
         self._last_open = request_id
 
-    def opening_by_name(self, request_id: int) -> None:
+    def record_open_by_name(self, request_id: int) -> None:
         """Record a request that may open any inode."""
         self._by_name.add(request_id)
 
@@ -45,7 +45,7 @@ class SourceHolds:
         self._waiting |= dict.fromkeys(deferred, self._last_open)
         return released - deferred
 
-    def answered(self, response: meta_pb2.Response) -> set[int]:
+    def on_response(self, response: meta_pb2.Response) -> set[int]:
         """Handle a response from the source. Returns the releases that can be sent now."""
         if (ino := self._opens.pop(response.id, None)) is not None:
             # An open that was sent after the release means that the client uses the file again. Sending the release now would

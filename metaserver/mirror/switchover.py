@@ -67,7 +67,7 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
 
 
 def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> None:
-    """Check that a mirror of the cluster `source` lacks nothing but the last seconds. Raises FsError."""
+    """Raise FsError unless a mirror has all metadata and data of the cluster `source`, except for the last few seconds."""
     if status.source_cluster != source or status.trouble:
         reason = f"the mirror does not follow its source: {status.trouble or 'see `keelfs mirror status`'}"
         raise FsError(errno.EIO if status.needs_copy else errno.EAGAIN, reason)
@@ -130,7 +130,7 @@ def unfinished(txn: ReadTxn) -> str:
         return f"a switchover has paused this cluster until the one at {pause.source} has taken over; {advice} here"
     if (handover := succession.switchover(txn)) is None:
         return ""
-    if mirror.backups_belong_in(txn):
+    if mirror.intended_backup_store(txn):
         return f"the last switchover is unfinished, and no backups are made; {_REPEAT}, run `keelfs mirror promote --force`"
     for volume in reads.volumes(txn):
         if volume.is_live and mirror.reads_from(handover.former_store, volume.settings_json):

@@ -54,7 +54,7 @@ from keelfs.metaserver.port.request_heads import (
     RequestHeads,
     limit_streams,
 )
-from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.consensus.notices import LogThrottle
 
 if TYPE_CHECKING:
     from keelfs.tls.verified import Verified
@@ -106,13 +106,13 @@ class AdminPort:
         self._make = make
         self._directory = directory
         self._on_fatal = on_fatal
-        self._notices = Notices()
+        self._notices = LogThrottle()
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
         # Sockets are addressed through this descriptor, because the path of a Unix socket must be short.
         self._directory_fd = -1
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress
         self._watching = BackgroundTasks()
-        self.reaching: Final = BackgroundTasks()  # each connects a client to gRPC or the dashboard
+        self.connect_tasks: Final = BackgroundTasks()  # each connects a client to gRPC or the dashboard
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Start serving, and return the address in use. Raises OSError."""
@@ -130,7 +130,7 @@ class AdminPort:
         await self._watching.close()
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers), return_exceptions=True)
         await self._listener.close(grace_s)
-        await self.reaching.wait()
+        await self.connect_tasks.wait()
         if self._directory_fd >= 0:
             os.close(self._directory_fd)
             self._directory_fd = -1
@@ -269,7 +269,7 @@ class _Client(_Side):
         self._first_head: FirstHead | None = None  # while the client has shown neither a certificate nor a valid token
         self._withheld = bytearray()  # data received until then
         self._is_closing = False
-        self._has_chosen = not port.has_dashboard  # between the dashboard and gRPC
+        self._has_backend = not port.has_dashboard  # whether it is decided if gRPC or the dashboard serves this client
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
@@ -282,7 +282,7 @@ class _Client(_Side):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._caller = caller = of_connection(transport)
-        self._opening.made(cast("asyncio.Transport", transport), caller.name)
+        self._opening.register(cast("asyncio.Transport", transport), caller.name)
         self._deadline.set(self._opening.limits.opening_s)
         self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort, self._on_authorized, self._holding)
         if not (caller.insecure or caller.name.startswith(NODE)):  # a node relays the calls of many clients
@@ -293,17 +293,17 @@ class _Client(_Side):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
             return
-        if self._has_chosen:
-            self._port.reaching.start(self._connect_backend(self._name, self._port.path))
+        if self._has_backend:
+            self._port.connect_tasks.start(self._connect_backend(self._name, self._port.path))
 
-    def _choose(self, first: bytes) -> None:
+    def _choose_backend(self, first: bytes) -> None:
         """Decide between the dashboard and gRPC."""
-        self._has_chosen, self._is_browser = True, first.startswith(_HTTP1_METHODS)
+        self._has_backend, self._is_browser = True, first.startswith(_HTTP1_METHODS)
         if self._is_browser:  # the dashboard reads the client's address from the name
             name = f"{self._name} {self._caller.address}"
-            self._port.reaching.start(self._connect_backend(name, self._port.dashboard_path))
+            self._port.connect_tasks.start(self._connect_backend(name, self._port.dashboard_path))
         else:
-            self._port.reaching.start(self._connect_backend(self._name, self._port.path))
+            self._port.connect_tasks.start(self._connect_backend(self._name, self._port.path))
 
     async def _connect_backend(self, name: str, path: str) -> None:
         """Connect to gRPC or the dashboard, then read."""
@@ -337,8 +337,8 @@ class _Client(_Side):
         if self._early is not None:  # nowhere to forward it yet; pausing bounds the buffer to one read
             self._early += data
             self.pause()
-            if not self._has_chosen:
-                self._choose(data)
+            if not self._has_backend:
+                self._choose_backend(data)
             return
         if self._is_browser:
             self._deadline.cancel()  # the dashboard limits the life of its connections
@@ -348,7 +348,7 @@ class _Client(_Side):
             if self._first_head is not None:
                 self._withhold(self._first_head, data)
                 return
-            forwardable = self._heads.passable(data)
+            forwardable = self._heads.feed(data)
         except BadHead as error:
             self._port.refused(self._opening.peer, str(error), type(error).__name__)
             if isinstance(error, NotHttp2):
@@ -403,7 +403,7 @@ class _Client(_Side):
             self.pause()
         elif head.read(data):
             self._opening.is_served = True
-            self._port.reaching.start(self._admit(head))
+            self._port.connect_tasks.start(self._admit(head))
 
     async def _admit(self, head: FirstHead) -> None:
         """Let the client through to gRPC if its token has a grant, or else answer its first call with the reason."""
@@ -446,7 +446,7 @@ class _Client(_Side):
         self._port.connections.pop(_ABSTRACT + self._name, None)
         self._port.hold(self._caller, -self._counted_bytes)
         self._port.remove_bearer(self)
-        self._opening.gone()
+        self._opening.unregister()
         self._server.abort()  # closing would wait forever if the other process does not read
 
     def hold_back(self) -> None:

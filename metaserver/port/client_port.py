@@ -42,7 +42,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
 from keelfs.protos.meta_pb2 import Attach, ClientFrame, End, Standby
-from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.consensus.notices import LogThrottle
 
 _log = get_logger(__name__)
 
@@ -64,7 +64,7 @@ _STANDBY_TAG: Final = ClientFrame(standby=Standby()).SerializeToString()[:-1]
 _STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
 _NO_STANDBY: Final = Ending(End.UNAVAILABLE, "failed", "this node cannot stand by for the session; try another one")
 _NO_TUNNEL: Final = Ending(End.UNAVAILABLE, "failed", "this connection cannot be passed on to the leader; try another node")
-#: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
+#: The reasons that count as refusals. Redirects to the leader and unknown sessions do not count.
 _REFUSED: Final = (
     *("tls", "too-many-connections", "too-many-sessions", "stalled", "denied", "wrong-secret"),
     *("protocol", "bad-frame", "no-volume", "no-subdir", "not-a-directory"),
@@ -117,15 +117,19 @@ class FramedListener(Listener):
     def _close_spare(self) -> bool:
         return self.standbys.close_one()
 
-    def _sheds(self) -> bool:
+    def _should_shed(self) -> bool:
         """Whether to drop new connections without a TLS handshake.
 
         After a failover, thousands of clients contact a node that is not the leader. They try the next node even without a
         redirect.
         """
-        return self._tls is not None and isinstance(self.node.current(), Ending) and self._redirected() >= REDIRECTS_PER_S
+        return (
+            self._tls is not None
+            and isinstance(self.node.current(), Ending)
+            and self._redirects_this_second() >= REDIRECTS_PER_S
+        )
 
-    def _redirected(self) -> int:
+    def _redirects_this_second(self) -> int:
         second, count = self._redirects
         return count if second == int(time.monotonic()) else 0
 
@@ -167,14 +171,14 @@ class FramedListener(Listener):
         # A proxy's other refusals may be due to stale state, unless it has just caught up for a detour. Send the client to the
         # leader instead.
         if isinstance(as_leader, Ending) and outcome.reason not in ("no-session", "gone-back") and not is_detour:
-            # Do not count this redirect for `_sheds`, or the mounts that this proxy then sheds would all go to the leader.
+            # Do not count this redirect for `_should_shed`, or the mounts that are then shed would all go to the leader.
             return as_leader
         if outcome.reason in _REFUSED:
             self.refused[outcome.reason] += 1
         return outcome
 
     def _redirect(self, ending: Ending) -> Ending:
-        self._redirects = int(time.monotonic()), self._redirected() + 1
+        self._redirects = int(time.monotonic()), self._redirects_this_second() + 1
         return ending
 
 
@@ -190,7 +194,7 @@ class _Refusals:
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
-        self._notices = Notices()
+        self._notices = LogThrottle()
 
     def note(self, event: str, reason: str, **fields: str) -> None:
         self._counts[reason] += 1
@@ -231,7 +235,7 @@ class _Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(_WRITE_HIGH_BYTES)
         self._caller = caller.of_connection(transport)
-        self._opening.made(self._transport, self._caller.name)
+        self._opening.register(self._transport, self._caller.name)
         self._set_deadline(self._opening.limits.opening_s, self._too_slow)
 
     def data_received(self, data: bytes) -> None:
@@ -272,7 +276,7 @@ class _Connection(asyncio.Protocol):
         self._ended = True
         if self._timer is not None:
             self._timer.cancel()
-        self._opening.gone()
+        self._opening.unregister()
         self._port.standbys.remove(self._standby_of, self)
         self._free()
         # Never cancel an attach that has begun. Its session may already be in the log, and must be registered.
@@ -327,7 +331,7 @@ class _Connection(asyncio.Protocol):
         self._opening.settled()
         self._held.popleft()
         remaining_data = b"".join(map(framed, self._held)) + self._deframer.rest()
-        downlinks.accept(self._transport, self._caller, self._opening.gone).data_received(remaining_data)
+        downlinks.accept(self._transport, self._caller, self._opening.unregister).data_received(remaining_data)
 
     def _stand_by(self) -> None:
         try:
@@ -390,7 +394,7 @@ class _Connection(asyncio.Protocol):
         # These belong to the previous stream, if any. The new stream may get a different handler.
         streams, session = self._streams, self._session
         if streams is not None and session is not None:
-            streams.forget_former(session.id)
+            streams.forget_former_streams(session.id)
         self._session, self._opening.is_served = None, True
         if self._is_greeted:  # a reused connection, so no TLS handshake has paced this attach
             await self._port.attach_turn()

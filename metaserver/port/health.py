@@ -23,17 +23,17 @@ _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-def is_close(status: ReplicatorStatus) -> bool:
+def is_caught_up(status: ReplicatorStatus) -> bool:
     """Whether the node takes part in the cluster: there is a leader, and its state is nearly up to date with the log."""
     return status.leader is not None and status.index_committed - status.index_applied <= LAG_MAX
 
 
 def can_vote(status: ReplicatorStatus) -> bool:
     """Whether the node counts for the majority now, so that another one may be stopped."""
-    return is_close(status) and status.role in ("leader", "follower")
+    return is_caught_up(status) and status.role in ("leader", "follower")
 
 
-class _Answers(health.aio.HealthServicer):  # type: ignore[misc]
+class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
     """A health servicer with a lock-free Watch.
 
     The library's Watch writes under a lock that `set` needs, so one client that does not read would block all updates.
@@ -59,13 +59,13 @@ class _Answers(health.aio.HealthServicer):  # type: ignore[misc]
 
 
 class HealthService:
-    """The answers of the health service. They are NOT_SERVING until `tell` changes them."""
+    """The answers of the health service. They are NOT_SERVING until `set_status` changes them."""
 
     def __init__(self) -> None:
-        self.answers = _Answers()
+        self.answers = _HealthServicer()
         self._current: tuple[bool, bool] | None = None
 
-    async def tell(self, *, clients: bool, admin: bool) -> None:
+    async def set_status(self, *, clients: bool, admin: bool) -> None:
         """Set whether clients are served and whether the node can be administered."""
         if self._current == (clients, admin):
             return
@@ -75,6 +75,6 @@ class HealthService:
         self.answers.wake_watchers()
 
     async def stop(self) -> None:
-        """Answer NOT_SERVING from now on, ignoring later calls of `tell`."""
+        """Answer NOT_SERVING from now on, ignoring later calls of `set_status`."""
         await self.answers.enter_graceful_shutdown()
         self.answers.wake_watchers()

@@ -26,7 +26,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.consensus.notices import LogThrottle
 
 _log = get_logger(__name__)
 
@@ -35,7 +35,7 @@ LINGER_S: Final = 5.0
 #: slow, and a single accept in each would starve new clients.
 _OPEN_PER_ACCEPT: Final = 256
 _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept, usually for lack of descriptors
-_RESET: Final = struct.pack("ii", 1, 0)  # closing then sends a reset, after which clients try again
+_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER value that makes close send a TCP reset, after which clients retry
 _CROWD_PAUSE_S: Final = 0.02
 CROWD_TIMEOUT_S: Final = 5.0  # an opening older than this can always be evicted
 #: An opening that waits for its client gets this long, plus _TURNS times the event loop's delay.
@@ -69,7 +69,7 @@ class Listener:
         self._make = make
         self._on_fatal = on_fatal
         self._tls = tls
-        self._notices = Notices()
+        self._notices = LogThrottle()
         self._sockets: list[socket.socket] = []
         self._accepted = 0  # sockets that are not closed yet
         self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first
@@ -106,7 +106,7 @@ class Listener:
             loop.remove_reader(listening)
             listening.close()
         for opening in tuple(self._openings):
-            opening.cut()
+            opening.evict()
         if self._transports:
             self._all_gone = loop.create_future()
             await asyncio.wait([self._all_gone], timeout=grace_s)
@@ -115,8 +115,10 @@ class Listener:
         await self._handshakes.wait()
 
     def counts(self) -> tuple[int, int, int]:
-        """The number of openings, of connections (openings after their TLS handshake included), and of bytes buffered for
-        openings."""
+        """Return (openings, connections, bytes buffered for openings).
+
+        An opening also counts as a connection once its TLS handshake is complete.
+        """
         return len(self._openings), len(self._transports), self._opening_bytes
 
     # accepting
@@ -149,7 +151,7 @@ class Listener:
         is_flood = len(largest) * _FLOOD_SHARE > self.limits.openings and not oldest.is_served
         timeout_s = CROWD_TIMEOUT_S if oldest.is_served else min(CLIENT_TIMEOUT_S + _TURNS * self._late_s, CROWD_TIMEOUT_S)
         if is_flood or time.monotonic() > oldest.began_s + timeout_s:
-            oldest.cut()
+            oldest.evict()
             return True
         self._pause(listening, _CROWD_PAUSE_S)
         return False
@@ -174,7 +176,7 @@ class Listener:
             self._pause(listening, _ACCEPT_PAUSE_S)
         return None
 
-    def _sheds(self) -> bool:
+    def _should_shed(self) -> bool:
         """Whether a new connection is closed at once, although the port has room for it."""
         return False
 
@@ -183,7 +185,7 @@ class Listener:
         return False
 
     def _admit(self, accepted: socket.socket) -> None:
-        if self._sheds():
+        if self._should_shed():
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             accepted.close()
             return
@@ -218,7 +220,7 @@ class Listener:
             self.refused["tls"] += not has_disconnected
             if not has_disconnected and self._notices.due("handshake", reason):
                 _log.warning("a connection failed", peer=opening.peer, reason=reason)
-            opening.gone()
+            opening.unregister()
             accepted.close()
 
     # called by Opening
@@ -232,10 +234,10 @@ class Listener:
             largest = _of_largest_source(self._openings)
             if opening in largest:
                 return False
-            largest[0].cut()
+            largest[0].evict()
         return True
 
-    def made(self, transport: asyncio.Transport) -> None:
+    def register(self, transport: asyncio.Transport) -> None:
         self._transports.add(transport)
 
     def identify(self, opening: Opening, name: str) -> bool:
@@ -259,7 +261,7 @@ class Listener:
         opening.sockets += 1
         return True
 
-    def gone(self, opening: Opening, transport: asyncio.Transport | None) -> None:
+    def unregister(self, opening: Opening, transport: asyncio.Transport | None) -> None:
         self.settled(opening)
         self._names.pop(opening, None)
         self._accepted -= opening.sockets
@@ -270,7 +272,7 @@ class Listener:
 
 
 class Opening:
-    """A connection, as its protocol reports it to the port."""
+    """The port's handle for one accepted connection. The connection's protocol reports its state through it."""
 
     def __init__(self, listener: Listener, accepted: socket.socket) -> None:
         peer = _peer_of(accepted)
@@ -284,10 +286,10 @@ class Opening:
         self._accepted: socket.socket | None = accepted
         self._transport: asyncio.Transport | None = None
 
-    def made(self, transport: asyncio.Transport, name: str = "") -> None:
-        """Register the established connection. Call `gone` when it is closed."""
+    def register(self, transport: asyncio.Transport, name: str = "") -> None:
+        """Register the established connection. Call `unregister` when it is closed."""
         self._transport, self.name = transport, name
-        self._listener.made(transport)
+        self._listener.register(transport)
 
     def hold(self, size: int) -> bool:
         """Record that this opening buffers `size` bytes of an incomplete request.
@@ -308,14 +310,14 @@ class Opening:
         """Count a settled connection as an opening again."""
         self._listener.reopened(self)
 
-    def gone(self) -> None:
+    def unregister(self) -> None:
         """Unregister the connection, which is closed."""
         if self._accepted is None:
             return
         self._accepted = None
-        self._listener.gone(self, self._transport)
+        self._listener.unregister(self, self._transport)
 
-    def cut(self) -> None:
+    def evict(self) -> None:
         """Shut the socket down, whichever protocol uses it by now."""
         self._listener.settled(self)
         if self._accepted is not None:

@@ -111,7 +111,7 @@ class Ports:
         client_tls = admin_tls = contexts.client_port if contexts is not None else None
         if contexts is not None and config.dashboard_command:
             admin_tls = contexts.browsers
-        limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
+        limits = descriptors.shares(config, descriptor_limit.raise_limit(config.sessions_max))
         tunnel_tls = contexts.client if contexts is not None else None
         self._clients = FramedListener(self._leadership, on_fatal, client_tls, limits.clients, refer, tunnel_tls)
         sockets, has_dashboard = config.data_dir / SOCKETS, bool(config.dashboard_command)

@@ -65,7 +65,7 @@ class RequestHeads:
         self._arriving = 0  # bytes of a request whose last frame has only partly arrived
         self._reply_held, self._reply_ahead = b"", 0  # the same as `_held` and `_ahead`, for gRPC's frames
 
-    def passable(self, data: bytes) -> bytes:
+    def feed(self, data: bytes) -> bytes:
         """Process received data, and return the part that may be forwarded. Raises BadHead."""
         # Frames without a head pass as they arrive, so large messages are never buffered here. A head is held back until it is
         # whole, because gRPC must not see any part of a bad one.
@@ -162,7 +162,7 @@ class FirstHead(RequestHeads):
 
     def read(self, data: bytes) -> bool:
         """Process received data, and return whether the head is complete. Raises BadHead."""
-        self.passable(data[: self._bytes_left])
+        self.feed(data[: self._bytes_left])
         self._bytes_left -= len(data)
         if not self.begun and self._bytes_left <= 0:
             raise BadHead(f"it has shown neither a certificate nor, within {FIRST_BYTES_MAX} bytes, a token")

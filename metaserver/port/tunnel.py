@@ -55,7 +55,7 @@ async def connect(target: Target, client: asyncio.Transport, caller: RemoteCalle
     if leader.is_closing() or client.is_closing() or (target.tls and not names_a_node(leader.get_extra_info("peercert"))):
         leader.abort()
         raise ConnectionError("a connection has closed, or the certificate is not a node's")
-    client.set_protocol(_Side(client, leader, on_gone=opening.gone))
+    client.set_protocol(_Side(client, leader, on_gone=opening.unregister))
     leader.set_protocol(_Side(leader, client, on_first_data=opening.settled))
     client.resume_reading()
     introduction = ClientFrame(tunnel=link.opening_for(caller).SerializeToString())

@@ -74,13 +74,13 @@ class Downlinks:
         self.links.add(link)
         return link
 
-    async def applied(self) -> None:
+    async def wait_until_applied(self) -> None:
         """Wait until every proxy has applied all entries that this node has applied, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Make the seq positive, so that the proxy treats it as a session's change. It knows no such change, so it acknowledges
         # as soon as it has caught up with this frame.
         seq = -next(self.tables.acknowledgements.own_seqs)
-        self.tables.acknowledgements.notified(0, seq, self.watchers)
+        self.tables.acknowledgements.add_change(0, seq, self.watchers)
         self.tables.acknowledgements.answer(0, seq, partial(settle, done, None))
         await done
 
@@ -91,7 +91,7 @@ class Downlinks:
 
 
 class _Watcher(Stream):
-    """Stands for all mounts of a proxy in one volume. The proxy makes their invalidations itself, from the log."""
+    """Represents all mounts of a proxy in one volume. The proxy derives their invalidations from the log itself."""
 
     def __init__(self, leader: Downlinks, link: ProxyLink, volume: int) -> None:
         budget = StreamBudget(Share(leader.resources.clock, UNLIMITED))
@@ -99,14 +99,14 @@ class _Watcher(Stream):
         self.acknowledges = self.cached_opens = True
         self._link = link
 
-    def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
+    def on_awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
         inodes, refill_max = exclusive or ((), 0)
         self._link.send(
             awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, exclusive=inodes, refill_max=refill_max)
         )
 
     def end(self, ending: Ending) -> None:
-        """Do nothing: one slow mount must not cost all others their link. The proxy ends that mount's stream."""
+        """Do nothing, so that one slow mount cannot close the link for all others. The proxy ends that mount's stream."""
 
 
 class _Downlink:
@@ -225,7 +225,9 @@ class _Downlink:
                 for inode in footprint.find_all(self._leader.resources.store, list(request.inodes))
                 for ino in leases.covering(inode)
             ]
-        if recalls := leases.grace(request.volume, request.session) or leases.in_the_way(request.session, leased_directories):
+        if recalls := leases.grace(request.volume, request.session) or leases.conflicting_recalls(
+            request.session, leased_directories
+        ):
             leases.wait(recalls, partial(self._share, item))
             return
         watcher = self._watcher_of(request.volume)
@@ -241,9 +243,8 @@ class _Downlink:
 
     def acknowledged(self, item: link_pb2.LinkItem) -> None:
         acknowledgement = item.acknowledged
-        for watcher in filter(
-            None, (self._watchers.get(acknowledgement.volume), self._whole_volume_watchers.get(acknowledgement.volume))
-        ):
+        volume = acknowledgement.volume
+        for watcher in filter(None, (self._watchers.get(volume), self._whole_volume_watchers.get(volume))):
             self._tables.acknowledgements.acknowledge_change(
                 watcher, acknowledgement.session, acknowledgement.seq, holds_follow=acknowledgement.holds_follow
             )

@@ -1,7 +1,7 @@
 """One mount at a proxy, and its channel to the leader.
 
-    mount --frame--> hear, pass_on --+--> answered here: reads, renewals, acknowledgements
-                                     +--> the leader: changes, opens, locks, exclusive leases, aggregates
+    mount --frame--> on_client_frame, forward --+--> answered here: reads, renewals, acknowledgements
+                                                +--> the leader: changes, opens, locks, exclusive leases, aggregates
 
 As at a mirror, the session belongs to the leader, and nothing is kept here that the mount could not send again. When the link
 closes, the session is *cut off*: the mount keeps its stream and its caches, and its reads go on with the next link. For
@@ -18,7 +18,7 @@ from typing import Final
 
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import name_of
-from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
+from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, activity_hash
 from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.proxy.recent_changes import RecentChanges
@@ -184,12 +184,12 @@ class ProxiedSession:
 
     # --- to the leader ---
 
-    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, frame: meta_pb2.ClientFrame) -> None:
         proxy, now_s = self._proxy, self.session.last_contact_s
         if frame.holds_follow and frame.acknowledged and self.stream is not None:
-            proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.acknowledged))
+            proxy.presume(self.session.id, proxy.acknowledgements.moved_files_up_to(self.stream, frame.acknowledged))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
-            previous_gist, self._gist = self._gist, gist(frame.report)
+            previous_gist, self._gist = self._gist, activity_hash(frame.report)
             if self._gist != previous_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
                 self._report = frame.report
         if self._report and now_s >= self._reported_s + min(proxy.count() / _REPORTS_PER_S, self._heartbeat_s):
@@ -208,14 +208,14 @@ class ProxiedSession:
         if self.may_lease:
             self._send(meta_pb2.ClientFrame(renew=True))
         elif stream.rests and stream.ending is None and (uplink := self._proxy.link.get()) is not None and uplink.is_fresh:
-            # The link's lease already outlasts this resting lease, so the leader need not be asked.
+            # The mount is idle (`rests`), and the link's lease outlasts the one granted here, so the leader need not be asked.
             stream.frame.renewed = True
             stream.wake()
         else:
             self._proxy.renewals.ask(stream)
         return True
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
+    def forward(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         stream = self.stream
         local_requests, leader_requests = [], []
         is_dropped = False

@@ -189,17 +189,17 @@ class ProxiedSessions:
         self, record: SessionRecord, process: int, channel: Channel | None, attached: meta_pb2.Attached | None
     ) -> ProxiedSession:
         if (old := self._sessions.get(record.session)) is not None and old.stream is not None:
-            old.stream.make_way(process)
+            old.stream.end_as_replaced(process)
         session = LiveSession(record, self._resources.clock(), awaited=False)
         self._sessions[session.id] = proxied = ProxiedSession(self._proxy, session, channel, attached)
         return proxied
 
-    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         if self._txn.may_be_live(session.root):  # the path named an ordinary directory, not a snapshot
             session.fenced = True  # otherwise the client could resume the session
             raise AttachRefused(_NO_LEADER)
 
-    def left(self, forwarded: Forwarded) -> None:
+    def on_stream_ended(self, forwarded: Forwarded) -> None:
         number = forwarded.session.id
         forwarded.leave()
         for table in (self._sessions, self._returning):
@@ -229,9 +229,8 @@ class ProxiedSessions:
                     if failures == _FAILURES_LOGGED:
                         _log.warning("this node gets no link to the leader's client port", address=leader.client, why=reason)
                 if self._is_outdated:
-                    for stream in [
-                        session.stream for session in (*self._sessions.values(), *self._local) if session.stream is not None
-                    ]:
+                    sessions = (*self._sessions.values(), *self._local)
+                    for stream in [session.stream for session in sessions if session.stream is not None]:
                         stream.end(_NO_LEADER)
                 self._link.drop_ended()
                 await asyncio.sleep(_POLL_S)
@@ -265,9 +264,7 @@ class ProxiedSessions:
         volumes: set[int] = set()
 
         def caught_up(item: link_pb2.LinkItem | None) -> None:
-            """Watch the volumes now that this node has caught up. Watching earlier would make changes wait for a
-            lagging node.
-            """
+            """Start watching the volumes. Doing so before this node has caught up would make changes wait for it."""
             if item is not None and uplink.link.is_open:
                 volumes.update(proxied.session.volume for proxied in self._sessions.values())
                 uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
@@ -325,7 +322,8 @@ class ProxiedSessions:
 
     async def _reattach_idle(self, count: int) -> None:
         """Make up to `count` vouched mounts reattach, and close as many local sessions, so that their mounts open real ones."""
-        streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
+        all_streams = (proxied.stream for proxied in self._returning.values())
+        streams = (stream for stream in all_streams if stream is not None and stream.ending is None)
         self._reattaches.admit_idle(itertools.islice(streams, count))
         for session in list(itertools.islice(self._local, count)):
             await self._local.close(session, expired=True)

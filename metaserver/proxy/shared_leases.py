@@ -54,7 +54,7 @@ def _reads_live(stream: Stream, kind: str, message: Any) -> bool:
     return kind == "list_removed" or (names_inode and not stays_in_snapshot(stream, kind, message))
 
 
-def _leased_as(inode: Inode) -> int:
+def _covering_ino(inode: Inode) -> int:
     """The inode whose lease covers this one. A file with several names has no `parent`."""
     return inode.ino if inode.is_dir else inode.parent or inode.ino
 
@@ -100,7 +100,7 @@ class SharedLeases:
                 is_unknown = not inodes and not reported
             if kind == "lookup":
                 inodes.append(reads.lookup(self._txn, ino, message.name))
-        needed = [_leased_as(inode) for inode in inodes if inode.volume == stream.volume]
+        needed = [_covering_ino(inode) for inode in inodes if inode.volume == stream.volume]
         missing = [number for number in needed if shared.get(number) not in allowed]
         if not missing and not is_unknown:
             return False

@@ -78,7 +78,7 @@ class Uplink:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the link's lease would outlast a mount's resting lease that is granted now."""
+        """Whether the link's lease would outlast a lease that is granted now to an idle mount (`Stream.rests`)."""
         return self._clock() < self._renewed_s + LINK_AGE_S
 
     def is_trusted(self) -> bool:

@@ -188,7 +188,7 @@ class Applier:
             # Every replica fails on this entry in the same way, so stopping would take down the whole cluster, again at each
             # restart.
             results, has_failed = self._contain(entry), True
-        shows_damage = changelog is not None and self._damage.learn(entry, results, has_failed=has_failed)
+        shows_damage = changelog is not None and self._damage.record_entry(entry, results, has_failed=has_failed)
         if self.observers is not None:
             for observe in self.observers.on_written:
                 observe(entry, store.writes)
@@ -203,7 +203,7 @@ class Applier:
             if shows_damage:
                 self.observers.on_damage(index)
             self.observers.notify(entry.items, results)
-            work.add_rest()
+            work.distribute_shared_cost()
             if work.costs:
                 self.observers.on_costly(entry.items, work.costs)
         if self._checkpointer is not None:
@@ -291,7 +291,7 @@ class Applier:
                 self._changelog.restart(Point(index, digest), reads.sessions(self._store))
             if self.observers is not None:
                 self.observers.on_replaced()
-        self._marks.passed(index)
+        self._marks.fail_unmarked(index)
 
     async def close(self) -> None:
         """Close all captures and marks. Call this before closing the store."""

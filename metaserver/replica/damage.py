@@ -22,7 +22,7 @@ class KnownDamage:
     def __init__(self) -> None:
         self._failures: set[tuple[int, int, str]] = set()  # (volume, inode, description of the operation and the damage)
 
-    def learn(self, entry: Entry, results: Sequence[Result], *, has_failed: bool) -> bool:
+    def record_entry(self, entry: Entry, results: Sequence[Result], *, has_failed: bool) -> bool:
         """Record an applied entry's failures, and return whether it revealed new damage or contains a repair.
 
         `has_failed` means that the entry was rolled back and applied again. That does not happen in a quarantined volume, where

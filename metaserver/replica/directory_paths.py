@@ -34,9 +34,7 @@ class DirectoryPaths:
     """
 
     def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:
-        """`guesses` maps directories to the names that earlier requests found. They are tried first, and new names
-        are added.
-        """
+        """`guesses` caches directories' names across requests. Its names are tried first, and new ones are added to it."""
         self._txn = txn
         self._entries_left = entries_max
         self._depth_max = _DEPTH_MAX if entries_max == sys.maxsize else _LIMITED_DEPTH_MAX

@@ -35,7 +35,7 @@ class Restart:
         self._distance = 0
         self._is_in_flight = False
 
-    def found_state(self, next_slice: int) -> None:
+    def choose_distance(self, next_slice: int) -> None:
         """Choose the distance to skip. Call it if the server starts with an existing state."""
         self._distance = RESTART + secrets.randbelow(max((_HORIZON - next_slice) // 2048, RESTART))
 

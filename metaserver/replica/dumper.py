@@ -51,7 +51,7 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
     header.now_ns = time.time_ns()
     if number:  # the snapshot's inodes either still exist, or are saved under one of the volume's snapshots
         header.nodes_max += catalog.saved_inodes(store, volume.id)
-    ancestors = list(barriers.way_up(store, root.parent, volume.root)) if root.parent else []
+    ancestors = list(barriers.walk_up(store, root.parent, volume.root)) if root.parent else []
     permissions = barriers.permissions_of(txn, root)
     confined = permissions.copied_by(0, barriers.between(store, ancestors, (), 0))
     losses = Losses().add(permissions.lost_in(confined), b"the volume's root")
@@ -65,7 +65,7 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
     for piece in pieces:
         yield piece
         if number:
-            store.renew_if_kept(keys.snapshot_age(volume.id, catalog.ANYWHERE, 0, number))
+            store.renew_if_present(keys.snapshot_age(volume.id, catalog.ANYWHERE, 0, number))
 
 
 def main(argv: Sequence[str]) -> int:

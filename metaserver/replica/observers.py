@@ -65,7 +65,7 @@ class Observers:
     def notify(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Call the handlers for an applied entry."""
         if items and type(items[0].op) is MirrorRecord:
-            items, results = _of_source(items, results)
+            items, results = _unwrap_source_items(items, results)
         if any(map(_PARTS, results)):
             items, results = _with_steps(items, results)
         handlers = self._handlers
@@ -77,7 +77,7 @@ class Observers:
             observe(items, results)
 
 
-def _of_source(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[Item], list[Result]]:
+def _unwrap_source_items(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[Item], list[Result]]:
     """Unwrap a mirror's entry into the source's items and their results."""
     source_items: list[Item] = []
     source_results: list[Result] = []

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.model import Limits, Volume
 from keelfs.core.space import budgets, quotas
 from keelfs.core.space.accounts import DEFAULT_ID
@@ -38,7 +38,7 @@ class OwnedAccount(NamedTuple):
 
     kind: int  # entry.QUOTA_*
     number: int
-    held: KeptAccount
+    held: AccountRecord
 
 
 def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> OwnedAccount:
@@ -55,7 +55,7 @@ def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> OwnedAccoun
     return OwnedAccount(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
 
 
-def changed_limits(stored: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Limits | None:
+def changed_limits(stored: AccountRecord, request: admin_pb2.SetQuotaRequest) -> Limits | None:
     """Return an account's limits, updated with the fields set in the request, or None if the request unsets them."""
     if request.unset:
         return None
@@ -63,7 +63,7 @@ def changed_limits(stored: KeptAccount, request: admin_pb2.SetQuotaRequest) -> L
     return before._replace(**{field.name: value for field, value in request.ListFields() if field.name in Limits._fields})
 
 
-def described(txn: ReadTxn, volume: Volume, owned: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
+def to_message(txn: ReadTxn, volume: Volume, owned: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
     """Convert an account to a Quota message of the admin protocol."""
     stored, limits = owned.held, owned.held.limits
     quota = admin_pb2.Quota(
@@ -98,7 +98,7 @@ async def with_paths(
     paths = await DirectoryPaths(txn, entries_max=entries_max).of(
         owned.number for owned in accounts if owned.kind == ops.QUOTA_DIRECTORY
     )
-    return [described(txn, volume, owned, now_ns, b"" if owned.kind else paths[owned.number]) for owned in accounts]
+    return [to_message(txn, volume, owned, now_ns, b"" if owned.kind else paths[owned.number]) for owned in accounts]
 
 
 async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[OwnedAccount], None]:
@@ -120,5 +120,5 @@ async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> A
             await asyncio.sleep(0)
 
 
-def _has_own_limits(stored: KeptAccount) -> bool:
+def _has_own_limits(stored: AccountRecord) -> bool:
     return stored.limits is not None and not stored.inherited

@@ -12,7 +12,7 @@ from keelfs.metaserver.store.ballast import Ballast
 from keelfs.raft.api import ClusterControl, Replicator, StateMachine
 from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator, require_base_if_used
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.base import is_of_node
+from keelfs.raft.log.base import is_cluster_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.raft_log import RaftLogOptions
@@ -41,7 +41,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
     if directory.is_dir():
         require_base_if_used(RealDisk(), str(directory))
     wal = WalOptions(segment_bytes=config.log_segment_bytes, room=Ballast(directory, config.reserve_bytes))
-    if not is_of_node(RealDisk(), str(directory)):
+    if not is_cluster_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:
             raise ServerError(
                 f"--peer is only for nodes of a cluster; make {directory} one with `keelfs cluster init` or `keelfs cluster "

@@ -141,7 +141,7 @@ class SelfVerification:
         self._silent |= voters - reports.keys()
         if others := sorted(name for name, digest in reports.items() if digest != own_digest.state):
             self._has_differed = True
-            keys = f"{marks.shown(after).hex()}..{marks.shown(own_digest.end).hex()}"
+            keys = f"{marks.redact_key(after).hex()}..{marks.redact_key(own_digest.end).hex()}"
             _log.error("the nodes do not hold the same state", index=own_digest.index, keys=keys, unlike_the_leader=others)
         if not own_digest.end:
             if not self._has_differed:

@@ -64,7 +64,7 @@ class Application:
             self._steps = iter(self._apply(self._target, self.entry))
         for result in self._steps:
             if result is None:
-                if self._may_pause and perf_counter() - self._began_s > STEP_S and self._pauses_saving():
+                if self._may_pause and perf_counter() - self._began_s > STEP_S and self._maybe_pause_while_saving():
                     return False
                 continue
             results.append(result)
@@ -75,13 +75,13 @@ class Application:
                 before_s, cpu_s = cpu_s, WATCHDOG.cpu_s()
                 costs[len(results) - 1] = cost_s = min(took_s, cpu_s - before_s)
                 spent_s, largest_s = spent_s + cost_s, max(largest_s, cost_s)
-                if self._may_pause and self._pauses(spent_s, largest_s):
+                if self._may_pause and self._maybe_pause(spent_s, largest_s):
                     return False
         if self._buffer is not None:
             self._buffer.replay()
         return True
 
-    def _pauses(self, spent_s: float, largest_s: float) -> bool:
+    def _maybe_pause(self, spent_s: float, largest_s: float) -> bool:
         """Decide whether to pause, and if so move the writes to a buffer.
 
         Moving them takes time too, so a single costly operation does not cause the first pause.
@@ -93,14 +93,14 @@ class Application:
         self._move_to_buffer()
         return True
 
-    def _pauses_saving(self) -> bool:
+    def _maybe_pause_while_saving(self) -> bool:
         """Decide whether to pause while keys are being saved for snapshots, and if so record the cost and buffer the writes."""
         if (spent_s := WATCHDOG.cpu_s() - self._began_cpu_s) <= STEP_S:
             return False
         if len(self.results) < len(self.entry.items):
             self.costs[len(self.results)] = spent_s - sum(self.costs.values())
         else:  # all operations are done, and the keys being saved are their shared accounts
-            self.add_rest()
+            self.distribute_shared_cost()
         if self._buffer is None:
             self._move_to_buffer()
         return True
@@ -110,7 +110,7 @@ class Application:
         write_all(self._buffer, self._store.take_back())
         self._target.switch(self._buffer)
 
-    def add_rest(self) -> None:
+    def distribute_shared_cost(self) -> None:
         """If this step was long, divide its unattributed CPU time evenly among the operations.
 
         That time was spent on accounts, snapshots, the changelog and observers.

@@ -184,11 +184,8 @@ class TreeWalk:
         if volume_trash is not None:
             self._origins = dict.fromkeys(trash.origins(self._txn, volume_trash.ino), 0) | {root.ino: 1}
         yield from self._node(root, 0, b"")
-        yield from self._nodes_of_steps(
-            _walk_entries(
-                self._txn, root.ino, 0, self.end.nodes, self._numbers, 0 if volume_trash is None else volume_trash.ino
-            )
-        )
+        trash_ino = 0 if volume_trash is None else volume_trash.ino
+        yield from self._nodes_of_steps(_walk_entries(self._txn, root.ino, 0, self.end.nodes, self._numbers, trash_ino))
         if volume_trash is None:
             return
         number = self.end.nodes
@@ -270,7 +267,7 @@ class TreeWalk:
         for key, value in self._txn.scan(keys.xattrs(inode.ino)):
             node.xattrs.append(Xattr(name=key[9:], value=value))
             self._size += _RECORD_BYTES + len(key) + len(value)
-        acls = [acl_store.kept(self._txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+        acls = [acl_store.load_record(self._txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
         node.acl, node.default_acl = acls
         self._size += sum([_RECORD_BYTES + _ACL_FACTOR * len(value) for value in acls if value])
 

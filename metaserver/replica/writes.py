@@ -42,7 +42,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots import removal
 from keelfs.core.tree import clone_walk
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.limits.work import WORK_MAX, Work, listed
+from keelfs.metaserver.limits.work import WORK_MAX, Work, count_list_elements
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.replica.distances import Restart
@@ -55,8 +55,8 @@ Done = Callable[[Result | ReplicationError], None]
 
 #: For this long after space has run short, write-back changes are still accepted: a lease period plus a margin.
 RECALLED_S: Final = 10.0
-#: If a change takes this much more work than its fields suggest, every change of its volume gets a full estimate for the next
-#: _COSTLY_S.
+#: If a change's estimated work exceeds the length of its lists by this much, `work_of` makes a full estimate for every change
+#: of that volume during the next _COSTLY_S.
 _COSTLY_WORK: Final = 32
 _COSTLY_S: Final = 60.0
 _DAMAGE_CHECK_S: Final = 0.02
@@ -78,7 +78,7 @@ class _QueuedOp(NamedTuple):
 
 
 class _DamagedEntry(NamedTuple):
-    """An applied entry in which an operation found damage. Its results wait for `is_shared`, at most until `until_s`."""
+    """An applied entry in which an operation found damage. Its results wait for `majority_agrees` or `until_s`."""
 
     index_applied: int
     until_s: float
@@ -156,7 +156,7 @@ class WriteLimits(NamedTuple):
     entries_in_progress: int = 1  # logged and not answered yet; more operations wait and share the next entry
     queue_items: int = 16384
     defer_s: float = 0.02  # how long background operations wait for an entry to join
-    shared_s: float = 10.0  # how long a refusal because of damage waits for `is_shared`
+    shared_s: float = 10.0  # how long a refusal because of damage waits for `majority_agrees`
 
 
 class WriteConditions:
@@ -170,7 +170,7 @@ class WriteConditions:
         """Whether the session has lost its leases."""
         return False
 
-    def is_shared(self, index: int) -> bool:
+    def majority_agrees(self, index: int) -> bool:
         """Whether a majority is known to have the same state at this index."""
         return True
 
@@ -283,7 +283,7 @@ class Writes:
     def work_of(self, item: Item, volume: int) -> float:
         """Estimate the work of a change. The estimate reads the state only if the volume has recently had a costly change."""
         if volume not in self._costly_until_s or self._clock() > self._costly_until_s[volume]:
-            return listed(item.op)
+            return count_list_elements(item.op)
         work = Work(self._txn)
         work.add(item)
         return work.units
@@ -536,7 +536,7 @@ class Writes:
     def _release_damaged_results(self) -> None:
         """Return the results of damaged entries once a majority is known to have the same state, or after the time-out."""
         while self._damaged and (
-            self._conditions.is_shared(self._damaged[0].index_applied) or self._clock() >= self._damaged[0].until_s
+            self._conditions.majority_agrees(self._damaged[0].index_applied) or self._clock() >= self._damaged[0].until_s
         ):
             _, _, batch, results = self._damaged.pop(0)
             for waiting, result in zip(batch, results, strict=True):

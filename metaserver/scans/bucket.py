@@ -129,11 +129,11 @@ class BucketSurvey:
             return inode, min(parts, key=_PARTS.index, default=BucketPart.DELETING)
         if (file_history := history.find(txn, ino)) is None or file_history.volume != volume:
             return None
-        # A version serves the snapshots after the key's previous version, up to its own.
+        # A saved version belongs to the snapshots with numbers above the key's previous version, up to its own number.
         first = keys.of_version(previous)[1] + 1 if previous[:-8] == key[:-8] else 0
         last = keys.of_version(key)[1]
         spans = [span._replace(first=max(span.first, first), last=min(span.last, last)) for span in file_history.spans]
-        scopes = {catalog.known(txn, volume, n).scope for span in spans if (n := history.newest_in(txn, volume, span))}
+        scopes = {catalog.load_known(txn, volume, n).scope for span in spans if (n := history.newest_in(txn, volume, span))}
         saved = history.version_for(txn, keys.inode(ino), last)
         inode = codec.decode_inode(ino, saved[1].value) if saved and saved[1].value else find(txn, ino)
         if inode is None:  # the removal of the snapshot has dropped it already

@@ -86,7 +86,7 @@ def _in_pieces(cells: Iterator[UsageCell]) -> Iterator[ScanPiece]:
         yield ScanPiece(cells=piece_cells)
 
 
-class _CachedUses(UseMap):
+class _CachedUseMap(UseMap):
     """Keeps the last page of the use map, because the files of a directory tend to have consecutive numbers."""
 
     _number = -1
@@ -107,7 +107,7 @@ class _Finder:
         selection = selection_of(order.request.find.conditions)
         self._txn = txn
         self._now_ns = order.now_ns
-        self._uses = _CachedUses(txn, volume.id)
+        self._uses = _CachedUseMap(txn, volume.id)
         self._matcher = FileMatcher(selection, Cutoffs(order.now_ns), self._uses)
         self._has_patterns = bool(selection.names)
         self._wants_details = order.request.find.details
@@ -145,7 +145,7 @@ class _Tally:
 
     def __init__(self, txn: ReadTxn, order: ScanOrder, volume: Volume) -> None:
         self._txn = txn
-        self._uses = _CachedUses(txn, volume.id)
+        self._uses = _CachedUseMap(txn, volume.id)
         self._classes = StoreClasses.of(volume.settings_json)
         self._has_classes = len(self._classes.known) > 1 and slice_classes.has_any(txn)
         self._by_directory = order.request.usage == scan_pb2.GROUPING_DIRECTORY

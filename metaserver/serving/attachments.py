@@ -22,11 +22,11 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
-from keelfs.core.snapshots.namespace import root_of, spelled_out
+from keelfs.core.snapshots.namespace import expand_shorthand, root_of
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
-from keelfs.metaserver.access.subtree import Subtree, is_left_at
+from keelfs.metaserver.access.subtree import Subtree, is_leftover_snapshot_at
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listed_files, lost_changes, recorded_paths
 from keelfs.metaserver.serving.role import ServingRole
@@ -75,7 +75,7 @@ class Attachments:
         self._resources = resources
         self._tables = tables
         self._role = role
-        self._txn = tables.shown
+        self._txn = tables.txn_with_snapshots
         self._permits = tables.permits
         self._sessions = tables.sessions
         self._budgets = tables.budgets
@@ -269,12 +269,12 @@ class Attachments:
     async def _expand_snapshot_path(self, attach: meta_pb2.Attach, caller: RemoteCaller) -> bytes:
         """Return the attach's path, with `DIRECTORY@NAME` expanded to the path of that snapshot.
 
-        A name is expanded only if the caller can see the snapshot, and no entry with the literal name.
+        A name is expanded only if the caller can see that snapshot, and cannot see an entry that has the literal name.
         """
         names = components(attach.subdir)
-        candidates = [depth for depth, name in enumerate(names) if spelled_out(name)]
+        candidates = [depth for depth, name in enumerate(names) if expand_shorthand(name)]
         for depth in candidates[:_SPELLINGS_MAX]:
-            expanded = [*names[:depth], *spelled_out(names[depth])]
+            expanded = [*names[:depth], *expand_shorthand(names[depth])]
             has_literal_name = await self._path_exists(attach, caller, names[: depth + 1])
             if not has_literal_name and await self._path_exists(attach, caller, expanded):
                 return b"/".join([*expanded, *names[depth + 1 :]])
@@ -289,7 +289,7 @@ class Attachments:
             await budget.share.turn(budget.token)
             budget.share.charge(ATTACH_S)
             if not attach.session and not attach.diagnostic:
-                await self._role.reach(volume, path)
+                await self._role.wait_for_path(volume, path)
             await self._root(volume, path, await self._subtree(volume, grant, caller), caller)
         except Denied:
             return False
@@ -303,7 +303,7 @@ class Attachments:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session and not attach.diagnostic:
             # The directory may exist only in a leaseholder's journal, so wait until no lease covers its path.
-            await self._role.reach(volume, attach.subdir)
+            await self._role.wait_for_path(volume, attach.subdir)
         subtree = await self._granted_subtree(volume, grant, caller, attach.subdir)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         forwarded = await self._role.open(attach, permit, connected)
@@ -333,7 +333,7 @@ class Attachments:
                 stateless=attach.stateless,
             )
             session.accept(attach)
-            self._role.opened_here(session, attach)
+            self._role.on_local_session(session, attach)
         return AcceptedClient(session, volume, permit, forwarded)
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
@@ -355,7 +355,7 @@ class Attachments:
             session.fenced = True
             await self._sessions.close(session, expired=True)
             raise AttachRefused(_GONE_BACK)
-        open_inodes = await listed_files.accepted(self._txn, session, guard, attach.open_inodes, share)
+        open_inodes = await listed_files.valid_open_inodes(self._txn, session, guard, attach.open_inodes, share)
         # Checking the list has yielded to other tasks. Meanwhile the session may have ended, or another stream may have resumed
         # it under a grant for another directory, so the list may no longer be valid.
         self._sessions.resume(*proof)
@@ -400,12 +400,15 @@ class Attachments:
     async def _subtree(
         self, volume: Volume, grant: Grant, caller: RemoteCaller, outer_subtree: Subtree | None = None
     ) -> Subtree:
-        """Return the subtree of a grant's directory. `outer_subtree` belongs to the grant that a token or
-        delegation narrows.
+        """Return the subtree of a grant's directory.
+
+        If a token or delegation narrows a wider grant, `outer_subtree` is the subtree of that wider grant.
         """
 
         def matches_grant(snapshot: Snapshot) -> bool:
-            return is_left_at(self._txn, snapshot, grant.path) and (outer_subtree is None or outer_subtree.shows(snapshot))
+            return is_leftover_snapshot_at(self._txn, snapshot, grant.path) and (
+                outer_subtree is None or outer_subtree.shows(snapshot)
+            )
 
         try:
             top = self._directory(volume, grant.path, outer_subtree)
@@ -448,7 +451,7 @@ class Attachments:
                 inode = reads.require_same_volume(self._txn, reads.lookup(self._txn, inode.ino, name), names, depth)
         except AtJunction as junction:
             raise AttachRefused(
-                Ending(End.NOT_FOUND, "junction", junction.detail, junction.errno, junction=junction.told)
+                Ending(End.NOT_FOUND, "junction", junction.detail, junction.errno, junction=junction.encoded)
             ) from junction
         except FsError as error:
             detail = f"there is no directory {printable_path!r} in volume {volume.name!r}"

@@ -202,7 +202,10 @@ class LoggedChanges:
         self._submit(session, stream, request, kind, raw, item)
 
     def _may_be_ahead(self, session: LiveSession, seq: int) -> bool:
-        """Whether a session cannot acknowledge its results, because the service has not answered an earlier change."""
+        """Whether a session may exceed its limit of unacknowledged results.
+
+        It may if the server has delayed an earlier change, because the client cannot acknowledge any later result meanwhile.
+        """
         is_blocked = seq - session.acked_seq <= RESULTS_MAX and self.admission.was_blocked_after(session.id, session.acked_seq)
         return is_blocked or self.clones.is_running(session.id, session.acked_seq + 1)
 

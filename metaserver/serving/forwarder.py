@@ -32,17 +32,17 @@ class Forwarder:
         self._renewals = Renewals(barrier, tables.streams.ending_of)
 
     async def wait_for_capacity(self) -> None: ...
-    async def reach(self, volume: Volume, path: bytes) -> None: ...
+    async def wait_for_path(self, volume: Volume, path: bytes) -> None: ...
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         return await self._forwarding.open(attach, permit, connected)
 
-    def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
-        self._forwarding.stands_in(session, attach)
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+        self._forwarding.on_local_session(session, attach)
 
     def abandon(self, forwarded: Forwarded | None) -> None:
         if forwarded is not None:
-            self._forwarding.left(forwarded)
+            self._forwarding.on_stream_ended(forwarded)
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         if forwarded is not None:
@@ -53,7 +53,7 @@ class Forwarder:
             self._forwarded[stream] = forwarded
             forwarded.join(stream)
 
-    def left(self, stream: Stream) -> None:
+    def on_stream_ended(self, stream: Stream) -> None:
         self.abandon(self._forwarded.pop(stream, None))
 
     def reattached(self, session: int) -> None:
@@ -65,9 +65,9 @@ class Forwarder:
     def forwards(self, stream: Stream) -> bool:
         return stream in self._forwarded
 
-    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
         if (forwarded := self._forwarded.get(stream)) is not None:
-            forwarded.hear(frame)
+            forwarded.on_client_frame(frame)
 
     def renew(self, stream: Stream) -> None:
         if (forwarded := self._forwarded.get(stream)) is None or not forwarded.renew(stream):
@@ -82,6 +82,6 @@ class Forwarder:
                 rest_frame = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
                 frame.detach = False
                 stream.lane.interrupt(partial(self.route, session, stream, rest_frame, rest))
-            requests = forwarded.pass_on(frame, requests[:count])
+            requests = forwarded.forward(frame, requests[:count])
         if requests:
             self._requests.execute(session, stream, requests)

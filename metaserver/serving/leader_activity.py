@@ -75,7 +75,7 @@ class LeaderActivity:
                 self._periods.append((self._clock(), self._period()))
             if second % SLOT_S == 0:
                 self._slots.append(self._new_slot())
-                await self.directories.turn()
+                await self.directories.advance_slot()
 
     def _new_slot(self) -> _Slot:
         return _Slot(self._readings(), defaultdict(Tally))

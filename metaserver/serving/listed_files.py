@@ -32,7 +32,9 @@ _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # how many removed directories above a removed file are followed
 
 
-async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, listed: Sequence[int], share: Share) -> set[int]:
+async def valid_open_inodes(
+    txn: ReadTxn, session: LiveSession, guard: Guard | None, listed: Sequence[int], share: Share
+) -> set[int]:
     """Return the listed inodes that the session may legitimately have open. Yields to other clients at intervals."""
     checker = _ListedFiles(guard, session, set(listed)) if guard is not None else None
     valid_inos = set()
@@ -89,7 +91,7 @@ class _ListedFiles:
         self._subtree = guard.subtree
         self._candidates = listed
         self._scanned: set[int] = set()  # the trash directories whose origins were read
-        self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
+        self._origins: dict[int, int] = {}  # inode in a scanned trash directory -> its former directory
 
     async def is_valid(self, inode: Inode) -> bool:
         if self._subtree.contains(inode):
@@ -123,8 +125,9 @@ class _ListedFiles:
         return False
 
     async def _read_origins(self, trash_directory: int) -> None:
-        """Record the former directories of the entries of a trash directory, once. They are stored only in the
-        entries' names.
+        """Record the former directory of each entry in a trash directory, unless that trash directory was already scanned.
+
+        The former directory is stored only in the entry's name.
         """
         if trash_directory in self._scanned:
             return

@@ -204,9 +204,8 @@ class ListingPages:
             chunks[file.ino] = chunk = first_chunk(self._txn, file)
             size += len(chunk)
         response.eof = page.eof
-        return _add_entries(response, page, hidden, chunks), size + sum(
-            [len(entry.name) + _ENTRY_BYTES for entry in page.entries]
-        )
+        linked = _add_entries(response, page, hidden, chunks)
+        return linked, size + sum([len(entry.name) + _ENTRY_BYTES for entry in page.entries])
 
     def _read(self, key: PageKey, hidden_among: _Hidden) -> _RawPage:
         return _with_hidden(reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs), hidden_among)

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.core import name_order, reads
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.context import gone
 from keelfs.core.data import digests
 from keelfs.core.entry import Cred
@@ -27,7 +27,7 @@ from keelfs.core.lifecycle import new_data
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.operations import READS
-from keelfs.core.ops.lock import requested
+from keelfs.core.ops.lock import parse_request
 from keelfs.core.snapshots.namespace import WithSnapshots, is_live, split
 from keelfs.core.space import quotas
 from keelfs.core.tree import barriers
@@ -160,14 +160,14 @@ def _require_own_subject(query: Queries, session: LiveSession, message: object) 
         raise gone(ino)
 
 
-def _limits_text(account: KeptAccount) -> bytes:
+def _limits_text(account: AccountRecord) -> bytes:
     """An account's limits as text: `name=value` for each that is set."""
     limits = account.limits._asdict() if account.limits is not None else {}
     return " ".join(f"{name}={value}" for name, value in limits.items() if value).encode("ascii")
 
 
 #: Attributes that every directory has without being set. They are not listed.
-_VIRTUAL: Final[dict[bytes, Callable[[KeptAccount], bytes]]] = {
+_VIRTUAL: Final[dict[bytes, Callable[[AccountRecord], bytes]]] = {
     b"keel.rsize": lambda account: b"%d" % account.bytes,
     b"keel.rfiles": lambda account: b"%d" % account.files,
     b"keel.rdirs": lambda account: b"%d" % account.dirs,
@@ -413,9 +413,9 @@ def _resolve(query: Queries, session: LiveSession, stream: Stream, request: meta
 
 def _get_lock(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     message = request.get_lock
-    requested_lock = requested(session.id, message.owner, message.kind, message.type, message.first, message.last, 0)
+    requested_lock = parse_request(session.id, message.owner, message.kind, message.type, message.first, message.last, 0)
     inode = _require_own(session, reads.getattr(query.txn, message.ino))
-    conflict = reads.lock_in_the_way(query.txn, inode.ino, message.kind, requested_lock)
+    conflict = reads.conflicting_lock(query.txn, inode.ino, message.kind, requested_lock)
     lock = stream.frame.responses.add(id=request.id).lock
     if conflict is None:
         lock.type = F_UNLCK
@@ -443,7 +443,7 @@ def _return_quota(query: Queries, session: LiveSession, stream: Stream, request:
 
 
 def _confirm(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
-    """Send an empty answer, which confirms that the state is current: a read gets this far only if it is."""
+    """Send an empty answer. It confirms that the state is current, because reads are answered only from a current state."""
     stream.frame.responses.add(id=request.id)
 
 

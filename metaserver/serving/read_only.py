@@ -1,4 +1,7 @@
-"""Answers the changes that name a `.snapshots`, or an inode below one. The core does not know these, so nothing is logged."""
+"""Answers the changes that name a `.snapshots` directory or an inode below it.
+
+The state machine does not know these inodes, so nothing is logged.
+"""
 
 from __future__ import annotations
 

@@ -23,8 +23,9 @@ GATHER_S: Final = 0.05
 class Renewals:
     """Batches and grants lease renewals during one leadership.
 
-    `barrier` is None on a proxy. `ending_of` returns the ending for a stream if no majority confirms. `leases` is the leader's
-    table, which shows whether a session may hold exclusive leases; a proxy renews the sessions without any by itself.
+    If `barrier` is None, renewals are granted at once. `ending_of` returns the ending for a stream if no majority confirms.
+    `leases` is the leader's table, which shows whether a session may hold exclusive leases. If it cannot, its proxy may grant
+    its renewals.
     """
 
     def __init__(

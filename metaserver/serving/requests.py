@@ -85,7 +85,7 @@ class Requests:
         self._queries = queries
         self._obstacles = queries.obstacles
         self._changes = changes
-        self._cold = ColdRequests(resources.prefetcher, tables.shown)
+        self._cold = ColdRequests(resources.prefetcher, tables.txn_with_snapshots)
         self._acknowledgements = tables.acknowledgements
         self._replicator = resources.replicator
         self._policy = resources.policy
@@ -114,7 +114,7 @@ class Requests:
 
     def _execute_each(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed) -> list[bytes]:
         """Answer, submit or defer each request. Returns the reads that must wait for a shared read barrier."""
-        # This loop runs for every request of every mount, so it looks up what it can only once.
+        # This loop runs for every request of every mount, so attribute lookups are hoisted out of it.
         changes, lane, cold, pending = wire.CHANGES, stream.lane, self._cold, iter(requests)
         share, throttle, clock = lane.share, lane.throttle, lane.share.clock
         may_wait = self._obstacles.concerns(stream)

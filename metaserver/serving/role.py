@@ -32,13 +32,13 @@ class ServingRole(Protocol):
     async def wait_for_capacity(self) -> None:
         """Wait until `is_full` is false."""
 
-    async def reach(self, volume: Volume, path: bytes) -> None:
+    async def wait_for_path(self, volume: Volume, path: bytes) -> None:
         """Wait until no exclusive lease blocks the resolution of `path`, which starts at the volume's root."""
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         """Open the mount's session at the leader or the source (see Forwarding). Returns None if the session is to be local."""
 
-    def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened. Raises AttachRefused."""
 
     def abandon(self, forwarded: Forwarded | None) -> None:
@@ -50,7 +50,7 @@ class ServingRole(Protocol):
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
         """Called when the stream has become its session's current one."""
 
-    def left(self, stream: Stream) -> None:
+    def on_stream_ended(self, stream: Stream) -> None:
         """Called when the stream has ended."""
 
     def reattached(self, session: int) -> None:
@@ -62,7 +62,7 @@ class ServingRole(Protocol):
     def forwards(self, stream: Stream) -> bool:
         """Whether this node forwards the stream's session to the leader or the source."""
 
-    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
         """Called as soon as a frame arrives, without waiting for the turn of the stream's identity."""
 
     def renew(self, stream: Stream) -> None:

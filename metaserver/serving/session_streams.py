@@ -237,7 +237,7 @@ class SessionStreams:
         else:
             self._forget(stream)
         self._sessions.disconnect(session, stream)
-        self._role.left(stream)
+        self._role.on_stream_ended(stream)
         if session.is_stateless and self._streams.closed is None and self._sessions.get(session.id) is session:
             self._supervision.detach(session, stream)
 
@@ -256,7 +256,7 @@ class SessionStreams:
         if not former:
             self._former.pop(stream.session, None)
 
-    def forget_former(self, session: int) -> None:
+    def forget_former_streams(self, session: int) -> None:
         """Forget a session's former streams once the kernel's caches have expired. The client has dropped its own."""
         for former in self._former.pop(session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
@@ -273,22 +273,22 @@ class SessionStreams:
             # releasing the unlisted files earlier could free one that the client has opened since.
             session.is_searching = False
             self._tables.open_files.confirm(session.id)
-            self._sessions.listed(session)
+            self._sessions.mark_files_listed(session)
         # A leaving client has dropped its own caches, so changes have to wait only until its kernel's have expired.
         stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaving else LEASE_S)
-        self._role.hear(stream, frame)
+        self._role.on_client_frame(stream, frame)
         if frame.leaving:
             stream.end(GONE)
         if frame.renew:
             stream.rests = frame.rests
             self._role.renew(stream)
-            self.forget_former(session.id)
+            self.forget_former_streams(session.id)
         if (acked_seq := frame.acked_seq) > session.acked_seq:
             session.acked_seq = acked_seq
         if frame.acknowledged:
             self._tables.acknowledgements.acknowledge(stream, frame.acknowledged, holds_follow=frame.holds_follow)
         if self._activity is not None and frame.report:
-            if self._sessions.is_rush and not frame.detach:
+            if self._sessions.is_reconnect_storm and not frame.detach:
                 session.reports.skip(frame.report, session.last_contact_s)
             else:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)

@@ -43,9 +43,9 @@ class SessionTables:
         self.streams: Final = StreamTable(store, resources.addresses())
         self.forwarded: Final[dict[Stream, Forwarded]] = {}
         self.open_files: Final = OpenFiles()
-        self.shown: Final = WithSnapshots(store)  # the state as sessions see it
+        self.txn_with_snapshots: Final = WithSnapshots(store)  # the state as sessions see it
         self.locks: Final = LockCounts(store)
-        self.permits: Final = Permits(self.shown, resources.policy, self.open_files)
+        self.permits: Final = Permits(self.txn_with_snapshots, resources.policy, self.open_files)
         self.acknowledgements: Final = Acknowledgements(clock, self._too_slow, self._delayed, lambda: store.index_applied)
         self.interest: Final = CacheInterest(
             resources.config.watches_per_stream, self.acknowledgements, self.open_files, is_leased
@@ -69,4 +69,4 @@ class SessionTables:
         stream.end(IGNORES_INVALIDATIONS)
 
     def _delayed(self, streams: list[Stream], seconds: float) -> None:
-        self.budgets.delayed(streams, seconds)
+        self.budgets.charge_delay(streams, seconds)

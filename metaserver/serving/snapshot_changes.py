@@ -75,11 +75,10 @@ def _steps(txn: ReadTxn, view: SnapshotView, start: _Position) -> Iterator[tuple
     snapshot = view.snapshot
     for number in chain(_later_snapshots(txn, snapshot, start.number), [0]):
         begin = start if number == start.number else _Position(number)
-        if not number or catalog.known(txn, snapshot.volume, number).directory == snapshot.directory:
+        if not number or catalog.load_known(txn, snapshot.volume, number).directory == snapshot.directory:
             prefix = keys.changed(number or keys.vague(snapshot.volume), keys.INODE)
-            for key in history.changes(
-                txn, snapshot.volume, prefix, prefix + (begin.ino - 1).to_bytes(8) if begin.ino else b""
-            ):
+            after = prefix + (begin.ino - 1).to_bytes(8) if begin.ino else b""
+            for key in history.changes(txn, snapshot.volume, prefix, after):
                 ino = keys.number_at(key, len(prefix))
                 inode = view.inode(ino)
                 if inode is not None and ancestors.has_links(inode):

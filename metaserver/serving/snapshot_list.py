@@ -103,7 +103,7 @@ def _candidates(
     else:
         numbers = [catalog.numbers(txn, volume, message.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
     for number in heapq.merge(*numbers, reverse=True):
-        snapshot = catalog.known(txn, volume, number)
+        snapshot = catalog.load_known(txn, volume, number)
         yield snapshot, name in (b"", snapshot.name) and (not message.displaced or is_displaced(snapshot))
 
 

@@ -124,7 +124,7 @@ class Supervision:
 
         Unlike an interrupted request, such a change has taken effect, so its client may resend it to get the result.
         """
-        self._tables.budgets.applied(items, costs)
+        self._tables.budgets.charge_costs(items, costs)
         for position, seconds in costs.items():
             if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[position].session)) is not None:
                 self.stalled(session, type(items[position].op).__name__.lower(), seconds, 0)

@@ -35,9 +35,10 @@ TICK_S: Final = SLOW_S / 8
 
 #: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
 Subject = tuple[int, bytes]
-ATTRIBUTES: Final = b"/attributes"  # the attributes and contents, except for the effects of a directory's entries
+ATTRIBUTES: Final = b"/attributes"  # attributes and contents; not a directory's, if only its entries change
 ANY_CHANGE: Final = b"/any"  # any change of the inode, even if only of a directory's times
-LISTING: Final = b"/listing"  # a directory's entries and their inodes. Changes that share only this are independent
+# A directory's entries and their inodes. Changes that share only this subject do not wait for each other.
+LISTING: Final = b"/listing"
 WATCHES: Final = b"/watches"  # watches on the inode have ended
 #: A subject of every change without a seq. A proxy has no other way to find such a change.
 SERVICE: Final[Subject] = (0, LISTING)
@@ -45,7 +46,7 @@ SERVICE: Final[Subject] = (0, LISTING)
 
 @dataclass(eq=False, slots=True)
 class _Countdown:
-    """Waits for `missing` acknowledgements or other countdowns. Then it calls `answers`, and counts its `dependents` down."""
+    """Counts the `missing` acknowledgements and countdowns. At zero, it calls `answers` and decrements its `dependents`."""
 
     missing: int
     subjects: Collection[Subject] = ()
@@ -136,7 +137,7 @@ class Acknowledgements:
         """The index of the entry up to which all changes are acknowledged."""
         return next(iter(self._changes.values())).index - 1 if self._changes else self._index()
 
-    def notified(
+    def add_change(
         self,
         session: int,
         seq: int,
@@ -183,7 +184,7 @@ class Acknowledgements:
             # The deadline is fixed now. Otherwise a client that renews but never acknowledges could delay the change forever.
             awaited = _Awaited(stream.next_notice, stream.awaited_until_s(now_s), change)
             self._waiting.setdefault(stream, OrderedDict())[change] = awaited
-            stream.awaited(session, seq, exclusive)
+            stream.on_awaited(session, seq, exclusive)
 
     def _countdowns(self, subjects: Iterable[Subject]) -> list[_Countdown]:
         return list(dict.fromkeys(filter(None, map(self._pending.get, subjects))))
@@ -219,7 +220,7 @@ class Acknowledgements:
         else:
             change.answers.append(answer)
 
-    def then(self, session: int, seq: int, callback: Callable[[float], None]) -> None:
+    def after_change(self, session: int, seq: int, callback: Callable[[float], None]) -> None:
         """Call `callback` once a change is acknowledged.
 
         Its argument is how many seconds the clients may still need to report their cached opens, or 0 if they announced none.
@@ -240,7 +241,7 @@ class Acknowledgements:
         if stream in self._owed and self._owed[stream].notice <= notice:
             self._owed.pop(stream).then()
 
-    def moved_until(self, stream: Stream, notice: int) -> list[int]:
+    def moved_files_up_to(self, stream: Stream, notice: int) -> list[int]:
         """Return the files that have lost a name in the changes that wait for this stream, up to `notice`."""
         waiting = self._waiting.get(stream, _Waiting()).values()
         covered = itertools.takewhile(lambda awaited: awaited.notice <= notice, waiting)

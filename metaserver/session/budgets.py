@@ -129,7 +129,7 @@ class Budgets:
 
     # --- throttling ---
 
-    def delayed(self, streams: list[Stream], seconds: float) -> None:
+    def charge_delay(self, streams: list[Stream], seconds: float) -> None:
         """Charge these streams for the time that other mounts' changes have waited for them.
 
         When a client loses the right to cache, its slow streams are ended, so that they attach again without caches. If it
@@ -142,7 +142,7 @@ class Budgets:
         for throttle, slow_streams in by_client.items():
             session, now_s = self.sessions.get(slow_streams[0].session), self.clock()
             could_cache = throttle.uncached_until_s <= now_s
-            delay_s = throttle.delayed(seconds, now_s)
+            delay_s = throttle.record_delay(seconds, now_s)
             if delay_s <= DELAY_MAX_S:
                 continue
             if could_cache:
@@ -156,7 +156,7 @@ class Budgets:
                 if stream.acknowledges and stream.lane.throttle is throttle:
                     stream.end(UNCACHED)
 
-    def applied(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
+    def charge_costs(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """Charge the costly changes of an entry to their clients. `costs` has their CPU seconds, by position."""
         clients: dict[Throttle, tuple[int, float]] = {}
         for position, seconds in costs.items():
@@ -168,7 +168,7 @@ class Budgets:
                 count, before_s = clients.get(throttle, (0, 0.0))
                 clients[throttle] = count + changes, before_s + seconds
         for throttle, (count, seconds) in clients.items():
-            throttle.applied(count, seconds, self.clock())
+            throttle.record_cost(count, seconds, self.clock())
 
     # --- sums ---
 

@@ -29,7 +29,7 @@ from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS, is_list, list_of, number_in, split
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.acknowledgements import LISTING, SERVICE, WATCHES, Acknowledgements, Subject
-from keelfs.metaserver.session.invalidations import INVALIDATIONS, Invalidate, Invalidations, is_removed, nothing
+from keelfs.metaserver.session.invalidations import INVALIDATIONS, Invalidate, Invalidations, invalidate_nothing, is_removed
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
@@ -53,7 +53,7 @@ class _LastChange(NamedTuple):
     at_s: float = -math.inf
     other_s: float = -math.inf
 
-    def not_by(self, session: int) -> float:
+    def last_by_others_s(self, session: int) -> float:
         """Return the time of the last change by a session other than `session`."""
         return self.other_s if session == self.session else self.at_s
 
@@ -128,8 +128,9 @@ class CacheInterest:
             self._watch_snapshot(stream, catalog.slot_of(stream.snapshot))
 
     def join_proxy(self, watcher: Stream, *, everything: bool) -> None:
-        """Make changes wait for a proxy: all changes in the watcher's volume if `everything`, and otherwise those
-        it watches.
+        """Make changes wait for a proxy.
+
+        With `everything`, all changes in the watcher's volume wait. Otherwise only changes of the inodes that it watches do.
         """
         self._proxies.setdefault(watcher.volume, {})[watcher] = ProxyWatches(self._watches_max, None if everything else set())
 
@@ -235,7 +236,7 @@ class CacheInterest:
             proxy.add(ino)
 
     def _is_contended(self, directory: int, session: int) -> bool:
-        changed_s = self._last_changes.get(directory, _UNCHANGED).not_by(session)
+        changed_s = self._last_changes.get(directory, _UNCHANGED).last_by_others_s(session)
         return self._acknowledgements.clock() < changed_s + CONTENDED_S
 
     def _enforce_limit(self, stream: Stream) -> None:
@@ -257,7 +258,7 @@ class CacheInterest:
     @property
     def handlers(self) -> Handlers:
         changing = {kind: partial(self._on_applied, invalidate) for kind, invalidate in INVALIDATIONS.items()}
-        swept: Handlers = {ops.Sweep: self._on_swept, ops.SetVolume: partial(self._on_applied, nothing)}
+        swept: Handlers = {ops.Sweep: self._on_swept, ops.SetVolume: partial(self._on_applied, invalidate_nothing)}
         return {**changing, **swept, ops.Reap: self._on_reaped, ops.DeleteSnapshot: self._on_snapshot_deleted}
 
     def _on_applied(self, invalidate: Invalidate, item: Item, result: Result) -> None:
@@ -294,7 +295,7 @@ class CacheInterest:
     def _note_change(self, item: Item, result: Result, inode: Inode) -> None:
         """Mark the operation's directories as contended, and wait for the proxies whose grants it may affect."""
         for directory in filter(None, (result.parent, result.parent2, inode if type(item.op) is ops.MkDir else None)):
-            other_s = self._last_changes.get(directory.ino, _UNCHANGED).not_by(item.session)
+            other_s = self._last_changes.get(directory.ino, _UNCHANGED).last_by_others_s(item.session)
             self._last_changes.put(directory.ino, _LastChange(item.session, self._acknowledgements.clock(), other_s))
         if type(item.op) in _REGRANTING and (inode.is_dir or (result.other or inode).is_dir):
             invalidations = self._invalidations(inode.volume)
@@ -342,7 +343,7 @@ class CacheInterest:
             # something that the lease covers (invariant L1).
             earlier.append((exclusive.inodes[0], LISTING))
         moved = [ino for ino, _, _ in invalidations.moved]
-        acknowledgements.notified(session, seq, invalidations.notified, exclusive, moved, subjects, earlier)
+        acknowledgements.add_change(session, seq, invalidations.notified, exclusive, moved, subjects, earlier)
         if (author := self._sessions.get(session)) is not None and author in invalidations.notified:
             # A change does not wait for its own author, but later ones must.
             self._await_acknowledgements(
@@ -356,7 +357,7 @@ class CacheInterest:
         # could free a removed file that a program has open.
         for ino, parent, sessions in invalidations.moved:
             for openers in filter(None, (sessions, *self._forgetting.get(parent, ()))):
-                acknowledgements.then(session, seq, partial(_call_after, self._open_files.presume(ino, openers)))
+                acknowledgements.after_change(session, seq, partial(_call_after, self._open_files.presume(ino, openers)))
         if invalidations.ended:
             acknowledgements.answer(session, seq, partial(self._forgotten, invalidations.ended))
 
@@ -377,12 +378,12 @@ class CacheInterest:
                 invalidations.notified.add(stream)
             invalidations.notified.update([proxy for proxy, watches in invalidations.proxies.items() if watches.covers(whole)])
             self._drop_watches([whole], [listing.volume])
-        self._on_applied(nothing, item, result)
+        self._on_applied(invalidate_nothing, item, result)
 
     def _on_swept(self, item: Item, result: Result) -> None:
         assert isinstance(item.op, ops.Sweep)
         # Invalidate before dropping any watches, because those on deleted directories may cover files that survive.
-        self._on_applied(nothing, item, result)
+        self._on_applied(invalidate_nothing, item, result)
         self._drop_deleted(result.deleted, [item.op.volume])
 
     def _on_reaped(self, item: Item, _: Result) -> None:
@@ -404,7 +405,7 @@ class CacheInterest:
                 watches.forget(inodes)
 
     def make_exclusive(
-        self, session: int, directory: Inode, files: list[Inode], worth: int, then: Callable[[bool], None]
+        self, session: int, directory: Inode, files: list[Inode], refill_max: int, then: Callable[[bool], None]
     ) -> None:
         """Invalidate the other streams' caches of a directory, before `session` gets an exclusive lease on it.
 
@@ -412,11 +413,11 @@ class CacheInterest:
         revalidates.
 
         Afterwards, `then` is called with True if the lease must be refused, because another mount is using the directory, or
-        would need more than `worth` requests to refill its cache.
+        would need more than `refill_max` requests to refill its cache.
         """
         leaseholder, watchers = self._sessions.get(session), self._table.of(directory.ino)
         others = self._volumes.get(directory.volume, 0) & ~(0 if leaseholder is None else leaseholder.bit)
-        if watchers.directory & others and watchers.credit > worth * watchers.directory.bit_count():
+        if watchers.directory & others and watchers.credit > refill_max * watchers.directory.bit_count():
             then(True)
             return
         invalidations = Invalidations(self._table, self._streams, self._proxies.get(directory.volume, {}))
@@ -430,9 +431,9 @@ class CacheInterest:
             self.saw(leaseholder, directory)
         seq = next(self._acknowledgements.own_seqs)
         self._await_acknowledgements(
-            invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], worth)
+            invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], refill_max)
         )
-        self._acknowledgements.then(session, seq, lambda holds_s: then(holds_s > 0))
+        self._acknowledgements.after_change(session, seq, lambda holds_s: then(holds_s > 0))
 
 
 def _whole_snapshot(volume: int, slot: int) -> int:

@@ -181,8 +181,7 @@ class Deletes:
                     recipient.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
 
     def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
-        """Return ENOSPC if the identity `name` may not add slices, because the volume's backlog is too large, and otherwise
-        None.
+        """Return ENOSPC if the volume's backlog is too large for the identity `name` to add slices, and otherwise None.
 
         During such a backlog, the `slices` that are allowed count against the identity's reserve.
         """

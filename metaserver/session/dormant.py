@@ -65,7 +65,7 @@ class DormantSessions:
             if not self._root_weights[session.identity]:
                 del self._root_weights[session.identity], self._identity_weights[session.identity]
 
-    def surplus(self, now_s: float) -> int:
+    def next_to_close(self, now_s: float) -> int:
         """Return the number of the next session to close, or 0 if all may stay."""
         oldest = next(iter(self._sessions), 0)
         if oldest and self._sessions[oldest].since_s < now_s - KEPT_S:

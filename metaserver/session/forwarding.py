@@ -1,4 +1,4 @@
-"""What a node needs to serve a mount whose session is elsewhere: at a mirror's source (mirror/), or at the leader (proxy/)."""
+"""Interfaces for serving a mount whose session is elsewhere: at a mirror's source (mirror/), or at the leader (proxy/)."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ class Forwarded(Protocol):
     def join(self, stream: Stream) -> None:
         """Set the mount's stream, and start forwarding."""
 
-    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+    def on_client_frame(self, frame: meta_pb2.ClientFrame) -> None:
         """Called as soon as a frame arrives, without waiting for the turn of the stream's identity."""
 
     def renew(self, stream: Stream) -> bool:
         """Handle the mount's request for a renewal. Returns False if this node must grant it itself."""
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
+    def forward(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         """Forward the parts of a frame and of `requests` that the session's owner must handle.
 
         Returns the requests that this node must answer. Raises FrameError.
@@ -60,10 +60,10 @@ class Forwarding(Protocol):
         `connected` is the caller without its token. Raises AttachRefused.
         """
 
-    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+    def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened, because `open` has returned None. Raises AttachRefused."""
 
-    def left(self, forwarded: Forwarded) -> None:
+    def on_stream_ended(self, forwarded: Forwarded) -> None:
         """Called when the mount's stream has ended."""
 
     def reattached(self, session: int) -> None:

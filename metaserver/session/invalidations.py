@@ -95,8 +95,9 @@ class Invalidations:
             self.moved.append((inode.ino, former_parent, {stream.session for stream in recipients if stream.cached_opens}))
 
     def end_watches(self, streams: int, ino: int) -> None:
-        """End these streams' watches on an inode, so that they drop it and, for a directory, its entries and their
-        attributes.
+        """End these streams' watches on an inode, so that they drop it from their caches.
+
+        For a directory, they also drop its entries and their attributes.
         """
         if streams:
             self._announce_end(streams, ino, self.table.of(ino).of_entries)
@@ -178,7 +179,7 @@ class _Named(Protocol):
     name: bytes
 
 
-def nothing(invalidations: Invalidations, others: int, op: Op, result: Result) -> None:
+def invalidate_nothing(invalidations: Invalidations, others: int, op: Op, result: Result) -> None:
     """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
 
 
@@ -249,7 +250,7 @@ def _invalidation(op: type[Op]) -> Invalidate | None:
         return _created if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
     if op.declared.sent is None and Does.SET_ATTRIBUTES not in does:
         return None
-    return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else nothing
+    return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else invalidate_nothing
 
 
 #: Every operation whose result may have an inode that the author of the operation may cache.

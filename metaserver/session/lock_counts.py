@@ -37,8 +37,9 @@ class LockCounts:
         return self.count(session) >= (RESTRICTED_MAX if session in self._restricted else LOCKED_MAX)
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Apply or lift RESTRICTED_MAX for these sessions. It applies while their token has used its part of the identity's
-        limit.
+        """Apply or lift RESTRICTED_MAX for these sessions.
+
+        It applies while their token has used up its share of the identity's limit.
         """
         if restricted:
             self._restricted.update(sessions)

@@ -110,8 +110,9 @@ class OpenFiles:
         return len(self._by_session.get(session, ())) >= limit
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Apply or lift RESTRICTED_MAX for these sessions. It applies while their token has used its part of the identity's
-        limit.
+        """Apply or lift RESTRICTED_MAX for these sessions.
+
+        It applies while their token has used up its share of the identity's limit.
         """
         if restricted:
             self._restricted.update(filter(self._by_session.__contains__, sessions))
@@ -186,9 +187,7 @@ class OpenFiles:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        """Update `_openers` for the next stale inodes. It works in steps, so that a large session does not block the event
-        loop.
-        """
+        """Update `_openers` for the stale inodes, in steps, so that a large session does not block the event loop."""
         session, inodes = self._stale[0]
         for _ in range(min(len(inodes), _STEP)):
             ino = inodes.pop()

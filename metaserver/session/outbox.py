@@ -32,7 +32,7 @@ class Exclusive(NamedTuple):
     """An exclusive lease that is being prepared; see CacheInterest.make_exclusive."""
 
     inodes: Sequence[int]  # the directory, and then its files
-    worth: int  # the most requests that another mount may need to refill its cache
+    refill_max: int  # the most requests that another mount may need to refill its cache
 
 
 class Outbox:
@@ -93,30 +93,30 @@ class Outbox:
         invalidation = self.frame.notifications.add().inval_inode
         invalidation.ino = ino
         invalidation.data = data
-        self._notified()
+        self._on_invalidation_queued()
 
     def notify_snapshot(self, root: int) -> None:
         """Queue InvalInode for all inodes of a deleted snapshot."""
         self.frame.notifications.add(inval_inode=meta_pb2.InvalInode(ino=root, data=True, whole_snapshot=True))
-        self._notified()
+        self._on_invalidation_queued()
 
     def notify_entry(self, parent: int, name: bytes) -> None:
         """Queue InvalEntry."""
         invalidation = self.frame.notifications.add().inval_entry
         invalidation.parent = parent
         invalidation.name = name
-        self._notified()
+        self._on_invalidation_queued()
 
     def notify_watch_ended(self, ino: int, entries: bool) -> None:
         """Queue WatchEnded."""
         self.frame.notifications.add(watch_ended=meta_pb2.WatchEnded(ino=ino, entries=entries))
-        self._notified()
+        self._on_invalidation_queued()
 
     def ask_for_acknowledgement(self) -> None:
         """Give the next frame a notice, even if it has no invalidations."""
-        self._notified()
+        self._on_invalidation_queued()
 
-    def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
+    def on_awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
         """Called when a change waits for the acknowledgement of `next_notice`. Only proxies need it (protos/link.proto)."""
 
     def notify(self, notification: meta_pb2.Notification) -> None:
@@ -156,7 +156,7 @@ class Outbox:
         self._ready_bytes = 0
         return ready
 
-    def _notified(self) -> None:
+    def _on_invalidation_queued(self) -> None:
         self._invalidates = True
         # Pausing a client's requests does not stop the invalidations that other mounts cause, so a client that does not read
         # would use unbounded memory. Dropping them is safe, because an ended stream gets no more renewals.

@@ -34,7 +34,7 @@ from keelfs.metaserver.access.caller import Delegation, RemoteCaller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, Policy
-from keelfs.metaserver.access.subtree import Subtree, is_left_at
+from keelfs.metaserver.access.subtree import Subtree, is_leftover_snapshot_at
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -111,11 +111,11 @@ class Permits:
         )
 
     def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
-        """Return the wider grants that a token or delegation narrows, widest first, if they limit users or paths. Raises
-        Denied.
+        """Return the wider grants that a token or delegation narrows, widest first, if they limit users or paths.
 
-        Each must itself reach the session's directory. Otherwise, narrowing a grant would lead past a directory that its users
-        may not search, or into an earlier tenant's snapshot."""
+        Each of them must also give access to the session's directory. Otherwise a narrowed grant could bypass a directory that
+        its users may not search, or enter an earlier tenant's snapshot. Raises Denied.
+        """
         mount, path = caller.as_mount(path)
         wider = [replace(mount, limit=None)] if mount.limit is not None else []
         if caller.delegation is not None:
@@ -191,7 +191,7 @@ class Permits:
                 return reads.resolve(self._txn, reads.volume(self._txn, subtree.volume).root, path)
             except FsError:
                 snapshot = catalog.in_slot(self._txn, subtree.volume, split(subtree.top)[0])
-                if snapshot is None or not is_left_at(self._txn, snapshot, path):
+                if snapshot is None or not is_leftover_snapshot_at(self._txn, snapshot, path):
                     raise
                 return reads.getattr(self._txn, root_of(snapshot))
 

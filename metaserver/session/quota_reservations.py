@@ -100,14 +100,14 @@ class Reservations:
         """Whether anything in the volume may have a limit on bytes."""
         return self._limited.get(volume, True)
 
-    def no_account_limits_bytes(self, volume: int) -> None:
+    def record_no_byte_limits(self, volume: int) -> None:
         """Note that a survey of all accounts (limit_survey.py) found no limit on bytes, and that no limit has changed
         meanwhile."""
         if self.limited(volume) and not self._has_capacity(volume):
             self._limited[volume] = False
             self._mounts.announce_limits(volume, False)
 
-    def no_account_limits(self, volume: int) -> None:
+    def record_no_limits(self, volume: int) -> None:
         """Record that no account of the volume has any limit. It is unlimited unless it has a capacity."""
         if not self._has_capacity(volume, inodes=True):
             self.unlimited.add(volume)
@@ -134,7 +134,7 @@ class Reservations:
         free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
         needed_bytes = charged(min(needed_bytes, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
-        available = max(free[tightest], 0)  # the pools may hold more than is left, for example of a lowered limit
+        available = max(free[tightest], 0)  # the pools may hold more than is left, as after a limit was lowered
         if renews:
             needed_bytes = desired_bytes = min(needed_bytes, available & -UNIT)
         if available >= needed_bytes:
@@ -210,7 +210,7 @@ class Reservations:
     def _on_volume_created(self, _: Item, result: Result) -> None:
         self.changes += 1
         self._limited[result.first] = self._has_capacity(result.first)
-        self.no_account_limits(result.first)
+        self.record_no_limits(result.first)
         self.owners_unlimited.add(result.first)
 
     def _on_volume_set(self, item: Item, _: Result) -> None:

@@ -3,7 +3,7 @@
 The state (core/ops) decides which sessions exist. This table adds what only the leader needs: the current stream, the time of
 the last frame, the acknowledged seq. A session is closed by an operation in the log, so nothing that its client sends later
 takes effect. When this node becomes leader, every session has a full time-to-live to reconnect. The table is updated from
-applied entries (`observe`), so it is correct even if the caller that requested a change is gone.
+applied entries (`handlers`), so it is correct even if the caller that requested a change is gone.
 
 A session that expires becomes dormant (dormant.py), unless it is unused, fenced or transient. It leaves this table then.
 
@@ -199,7 +199,7 @@ class Sessions:
         self._live: dict[int, LiveSession] = {}
         self._unproxied: dict[int, LiveSession] = {}  # the sessions that have no stream through a proxy
         self._by_name: dict[str, dict[int, LiveSession]] = {}
-        self._by_secret: dict[bytes, int] = {}  # the random part of a secret -> session
+        self._by_secret: dict[bytes, int] = {}  # secret -> session
         self._slots = _SessionSlots(self, owner)
         self._awaited = 0
         self._unlisted: set[LiveSession] = set()
@@ -248,7 +248,7 @@ class Sessions:
         return len(self._live) > CROWD
 
     @property
-    def is_rush(self) -> bool:
+    def is_reconnect_storm(self) -> bool:
         """Whether more than CROWD sessions are still reconnecting after a failover."""
         return self._awaited > CROWD and self._clock() < self._returned_s + RETURNING_S
 
@@ -391,7 +391,7 @@ class Sessions:
     def connect(self, session: LiveSession, stream: Stream) -> None:
         """Make `stream` the session's current stream, and end an older one."""
         if session.stream is not None:
-            session.stream.make_way(stream.process)
+            session.stream.end_as_replaced(stream.process)
         session.stream = stream
         self._note_stream(session)
         session.last_contact_s = now_s = self._clock()
@@ -401,7 +401,7 @@ class Sessions:
             self._returned_s, session.is_returning = now_s, False
         self._stop_awaiting(session)
 
-    def listed(self, session: LiveSession) -> None:
+    def mark_files_listed(self, session: LiveSession) -> None:
         """Stop waiting for the session's open files: its client has confirmed its last attach, is overdue, or is gone."""
         if session.is_unlisted:
             session.is_unlisted = False
@@ -457,10 +457,10 @@ class Sessions:
                 _log.warning(
                     "the server was suspended or had too little CPU time; sessions are extended", seconds=round(late_s, 1)
                 )
-                self.forgive(late_s)
+                self.extend_deadlines(late_s)
             await self.sweep()
 
-    def forgive(self, seconds: float) -> None:
+    def extend_deadlines(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
         now = self._clock()
         self._returned_s = min(self._returned_s + seconds, now)
@@ -473,7 +473,7 @@ class Sessions:
         horizon_s = self._clock() - self.ttl_s
         for session in [session for session in self._unlisted if self._is_overdue(session, session.first_attach_s)]:
             # Otherwise a client that never confirms its attach would keep all orphans from being freed.
-            self.listed(session)
+            self.mark_files_listed(session)
         for session in [live for live in self._live.values() if live.last_contact_s < horizon_s]:
             # Each close waits for the log, so the client may have been in contact since the list was built.
             if session.closing or not self._is_overdue(session, session.last_contact_s):
@@ -485,7 +485,7 @@ class Sessions:
                 return
         with contextlib.suppress(ReplicationError):
             # A close must not be queued behind a pending wake, or it would end the session that its client has just reopened.
-            while (number := self.dormant.surplus(self._clock())) and not self._is_waking(number):
+            while (number := self.dormant.next_to_close(self._clock())) and not self._is_waking(number):
                 await self._writes.call(ops.CloseSession(number, True))
                 if number not in self.dormant.closing:
                     self.dormant.remove(number)  # also if its volume is gone
@@ -541,7 +541,7 @@ class Sessions:
         self._owner.on_closed(session)
         # A removed session will not reconnect, so the leader must stop waiting for it and for its list of open files.
         self._stop_awaiting(session)
-        self.listed(session)
+        self.mark_files_listed(session)
 
     def _stop_awaiting(self, session: LiveSession) -> None:
         if session.awaited:

@@ -58,7 +58,7 @@ class Stalls:
     def _recent(self) -> list[tuple[float, admin_pb2.Stall]]:
         return [(at_s, stall) for at_s, stall in self._stalls if at_s > time.monotonic() - KEPT_S]
 
-    def listed(self) -> list[admin_pb2.RecentStall]:
+    def recent_stalls(self) -> list[admin_pb2.RecentStall]:
         return [admin_pb2.RecentStall(stall=stall, age_s=int(time.monotonic() - at_s)) for at_s, stall in self._recent()]
 
     def refusal(self, caller: RemoteCaller, session: int, *, is_open: bool) -> Ending | None:

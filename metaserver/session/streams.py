@@ -111,7 +111,7 @@ class Stream(Outbox):
         self.proxy = ""  # the name of the proxy through which it comes, if any
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
-        self.rests = False  # the client lets its lease lapse, and goes on acknowledging
+        self.rests = False  # the client is idle: it has stopped renewing its lease, but still acknowledges
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.keeps_pages = False  # until its first frame, the client may show the pages that an earlier stream has watched
@@ -121,7 +121,7 @@ class Stream(Outbox):
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
 
-    def make_way(self, process: int) -> None:
+    def end_as_replaced(self, process: int) -> None:
         """End this stream, because the client process `process` has attached a newer one."""
         self.end(TAKEN_OVER if process > self.process else REPLACED)
 

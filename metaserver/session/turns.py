@@ -60,9 +60,9 @@ ALONE: Final = Allowance(0.02, 4096, 4096, tasks=16, rounds_max=4)  # no other i
 #: A server without TLS has no identities. Its turns are still limited, or renewals and Raft would wait behind all requests.
 UNLIMITED: Final = ALONE._replace(writes=math.inf, rounds_max=1)
 
-#: The time that a change is charged in advance for each unit of its weight: that of a create.
+#: The time that a change is charged in advance for each unit of its weight. It is about the cost of a create.
 UNIT_S: Final = 30e-6
-#: Iterations of the event loop that pay for one turn. Another identity's request needs about as many.
+#: The number of event loop iterations that pay off one turn's debt. Another identity's request needs about as many to complete.
 ROUNDS: Final = 4
 #: Turns that a new frame may use at once, on credit. Splitting an ordinary frame would cost a further log entry.
 BURST: Final = 3
@@ -118,9 +118,8 @@ class Share:
         Stuck lanes are ended first, and then the newest, so that a crowd of well-behaved mounts makes progress.
         """
         stuck_s, large_lanes = self.clock() - _STUCK_S, self.large_lanes
-        for lanes, fair_part in excess(
-            [(lane.token, lane) for lane in large_lanes], lambda lane: lane.memory_bytes, MEMORY_MAX * 3 // 4
-        ):
+        by_token = [(lane.token, lane) for lane in large_lanes]
+        for lanes, fair_part in excess(by_token, lambda lane: lane.memory_bytes, MEMORY_MAX * 3 // 4):
             excess_bytes = sum(lane.memory_bytes for lane in lanes) - fair_part
             for lane in sorted(lanes, key=lambda lane: (large_lanes[lane] > stuck_s, -large_lanes[lane])):
                 if excess_bytes > 0:
@@ -314,7 +313,7 @@ class Lane:
         """Stop counting a change, and wake the lanes that may have waited for its place."""
         self.stream.in_flight -= 1
         if weight:
-            self.throttle.answered(steps)
+            self.throttle.record_answers(steps)
         share = self.share
         share.writes -= weight
         if share.lanes or share.write_blocked:

@@ -232,9 +232,7 @@ class WatchTable:
             page.streams = page.streams & ~streams | watching
 
     def _touch(self, streams: int, ino: int) -> Watchers:
-        """Mark an inode as the most recently watched, and return its watchers. Call this before adding a watch for
-        `streams`.
-        """
+        """Mark an inode as the most recently watched, and return its watchers. Call this before adding a watch on it."""
         if (watchers := self._watchers.get(ino)) is None:
             watchers = self._watchers[ino] = Watchers()
         slot = streams.bit_length() - 1

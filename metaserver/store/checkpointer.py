@@ -54,9 +54,12 @@ class CheckpointBounds:
     hard_bytes: int = 96 << 20
 
 
-class Beside(Protocol):
-    """Data that grows with the state and is written to disk before it. The methods are called in this order, on the threads of
-    the store's freeze, write_frozen and checkpointed. After a failed `write`, `freeze` may be called again."""
+class CompanionData(Protocol):
+    """Data that grows with the state and must be durable before it, such as the changelog.
+
+    A checkpoint calls `freeze` on the event loop, `write` in the worker thread, and then `written` on the event loop. After a
+    failed `write`, `freeze` may be called again.
+    """
 
     @property
     def pending_bytes(self) -> int: ...
@@ -78,7 +81,7 @@ class Checkpointer:
         on_failed: Callable[[StoreError], None],
         bounds: CheckpointBounds = CheckpointBounds(),
         clock: Clock | None = None,
-        beside: Beside | None = None,
+        beside: CompanionData | None = None,
     ) -> None:
         self._store = store
         self._bounds: Final = bounds

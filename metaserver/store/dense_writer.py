@@ -46,7 +46,7 @@ class DenseWriter:
         self._changes = changes
         #: Old keys that were moved out of the way: not in the tree now, and greater than every key written so far.
         self._displaced: list[Pair] = []
-        self._padded = b""  # the last follower whose page got new keys first
+        self._padded = b""  # the last successor key whose page was padded with new keys first
 
     def write(self, run: list[bytes]) -> None:
         if self._displaced and run[-1] >= self._displaced[0][0]:
@@ -86,28 +86,28 @@ class DenseWriter:
             return len(pairs)
         if not self._cursor.set_range(pairs[start][0]):
             return len(pairs)  # appending after the last key fills pages anyway
-        follower = self._cursor.key()
-        if follower <= pairs[probe - 1][0]:
+        successor = self._cursor.key()
+        if successor <= pairs[probe - 1][0]:
             return probe
-        self._displace(follower)
-        return bisect_left(pairs, follower, lo=start, key=_key_of)
+        self._displace(successor)
+        return bisect_left(pairs, successor, lo=start, key=_key_of)
 
-    def _displace(self, follower: bytes) -> None:
-        """Temporarily remove the pairs from `follower`, where the cursor is, to the end of its page."""
-        leaf = self._committed.leaf_around(follower)
-        position = bisect_left(leaf.keys, follower)
+    def _displace(self, successor: bytes) -> None:
+        """Temporarily remove the pairs from `successor`, where the cursor is, to the end of its page."""
+        leaf = self._committed.leaf_around(successor)
+        position = bisect_left(leaf.keys, successor)
         if position in (0, len(leaf.keys)):
-            return  # the follower begins a page, so the new keys are appended to the previous page
+            return  # the successor begins a page, so the new keys are appended to the previous page
         remaining_bytes = sum(leaf.node_bytes[:position])
-        if remaining_bytes < _FILL_MIN * self._committed.page_bytes and self._padded != follower:
-            self._padded = follower
+        if remaining_bytes < _FILL_MIN * self._committed.page_bytes and self._padded != successor:
+            self._padded = successor
             return
         last = leaf.keys[-1]
         for pair in islice(self._cursor.iternext(), len(leaf.keys) - position):
             if pair[0] > last or len(pair[1]) > _BIG_VALUE_BYTES:
                 break
             self._displaced.append(pair)
-        self._cursor.set_range(follower)
+        self._cursor.set_range(successor)
         for _ in self._displaced:
             self._cursor.delete()
 

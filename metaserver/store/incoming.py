@@ -73,8 +73,9 @@ class IncomingFile:
         self._txn.put(record.KEY, record.pack(self._record))
 
     def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]]) -> None:
-        """Write a copied LMDB file, and apply `changes` to it. Use this instead of `add`. Raises ValueError for an
-        empty file.
+        """Write a copied LMDB file, and apply `changes` to it. Use this instead of `add`.
+
+        Raises ValueError for an empty file.
         """
         self.discard()
         with translated(self.path):

@@ -84,7 +84,7 @@ class LayeredStore:
 
     @classmethod
     def open(cls, directory: Path, *, map_bytes: int = MAP_BYTES, create: bool = True, has_log: bool = False) -> LayeredStore:
-        """Like LmdbStore.open."""
+        """Open the store in `directory`. LmdbStore.open describes the arguments."""
         return cls(LmdbStore.open(directory, map_bytes=map_bytes, create=create, has_log=has_log))
 
     @property
@@ -145,7 +145,7 @@ class LayeredStore:
         return [layer.changes for layer in (self._hot, self._frozen) if layer is not None]
 
     def disk_reader(self) -> DiskReader:
-        """Like LmdbStore.reader."""
+        """Open a reader of the last checkpoint for another thread. See LmdbStore.reader."""
         return self._disk.reader()
 
     @contextmanager
@@ -238,7 +238,7 @@ class LayeredStore:
             raise RuntimeError("there is no frozen layer")
         self._resident.forget()
         self._disk.renew()
-        self._disk.grow_in_time()
+        self._disk.grow_if_half_full()
         dropped, self._frozen = self._frozen, None
         return dropped
 
@@ -256,7 +256,7 @@ class LayeredStore:
                 merged = merge(iter(sorted(layer.changes.items())), merged)
         return merged
 
-    def write_anew(self) -> None:
+    def rewrite_compacted(self) -> None:
         """Write the state into a new, compact file, after most of it was deleted. Blocks. Raises StoreError, which leaves the
         state unchanged."""
         incoming = self.receive(self.index_applied, self.digest)

@@ -123,7 +123,7 @@ class LmdbStore:
                 raise StoreMissing(f"no metadata store in {directory}: there is no data.mdb")
             data_file.create(data)
         if data.stat().st_size == 0:
-            raise StoreCorrupt(f"{data} is empty, which a store never is")
+            raise StoreCorrupt(f"{data} is empty, so it is not a valid store")
         if not readonly:
             with translated(data):
                 _incoming(data).unlink(missing_ok=True)
@@ -230,11 +230,12 @@ class LmdbStore:
             grown_bytes = data_file.file_bytes(self._env) - reader.file_bytes
             if disk_space.fills_disk(self._path, grown_bytes):
                 _log.warning(
-                    "a long read of the state was ended, because the disk fills up; add space", grown_mib=grown_bytes >> 20
+                    "a long read of the state was aborted, because the disk is filling up; add space",
+                    grown_mib=grown_bytes >> 20,
                 )
                 reader.close()
 
-    def grow_in_time(self) -> None:
+    def grow_if_half_full(self) -> None:
         """Double the map once the file has reached half of it. The restrictions of `grow` apply."""
         if (map_bytes := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes:
             self.grow(map_bytes)
@@ -246,7 +247,7 @@ class LmdbStore:
             self._txn = self._env.begin()
             self._record = self._read_record()
 
-    def renew_if_kept(self, *keys: bytes) -> None:
+    def renew_if_present(self, *keys: bytes) -> None:
         """Switch reads to the last checkpoint like `renew`, but only if that checkpoint has all these keys."""
         with translated(self._path):
             newer = self._env.begin()

@@ -54,7 +54,7 @@ def decode(payload: bytes) -> KeyRange:
     return KeyRange(payload[_RANGE.size :], is_periodic, keys)
 
 
-def shown(key: bytes) -> bytes:
+def redact_key(key: bytes) -> bytes:
     """The part of a key that operators and logs may see: its kind and its number, but no file name."""
     return key[:GROUP_BYTES]
 
@@ -93,7 +93,7 @@ class Marks:
 
     def add(self, view: View, key_range: KeyRange) -> None:
         """Compute the digest of a range of `view` when its turn comes, then close the view."""
-        self.passed(view.index - 1)
+        self.fail_unmarked(view.index - 1)
         mark = self._marks.get(view.index)
         if mark is not None and (mark.done.is_set() or any(view.index == other.index for other in self._views())):
             view.close()
@@ -101,7 +101,7 @@ class Marks:
         self._reach(view.index).key_range = key_range
         self._waiting.append(view)
         if len(self._waiting) > WAITING_MAX:
-            self._give_up(self._waiting.popleft(), "too many were marked after it")
+            self._give_up(self._waiting.popleft(), "too many newer markers followed")
         if not self._computing.is_busy:
             self._computing.start(self._run(), "marks")
 
@@ -117,7 +117,7 @@ class Marks:
         mark = self._marks.get(index)
         if mark is None:
             if index <= index_applied:
-                raise LookupError(f"the state at {index} was not marked, or too long ago")
+                raise LookupError(f"the state at {index} was not marked, or its mark has expired")
             mark = self._expected.setdefault(index, _Mark())
             if len(self._expected) > MARKS_MAX:
                 self._expected.pop(max(self._expected)).settle(None, "too many requests wait for earlier indexes")
@@ -131,20 +131,20 @@ class Marks:
         mark = self._marks.get(index)
         return mark.digest.end if mark is not None and mark.digest is not None else b""
 
-    def passed(self, index: int) -> None:
+    def fail_unmarked(self, index: int) -> None:
         """Fail the requests for unmarked indexes up to `index`, which can no longer be marked."""
         for expected_index in [expected_index for expected_index in self._expected if expected_index <= index]:
-            self._expected.pop(expected_index).settle(None, "it is no marker")
+            self._expected.pop(expected_index).settle(None, "that index has no marker")
 
     async def close(self) -> None:
         """Cancel everything in progress."""
         while self._waiting:
-            self._give_up(self._waiting.popleft(), "the server ends")
+            self._give_up(self._waiting.popleft(), "the server is stopping")
         if self._current is not None:
             self._current.close()
         await self._computing.wait()
         for mark in (*self._marks.values(), *self._expected.values()):
-            mark.settle(None, "the server ends")
+            mark.settle(None, "the server is stopping")
 
     async def _run(self) -> None:
         while self._waiting:
@@ -176,7 +176,7 @@ class Marks:
     def _reach(self, index: int) -> _Mark:
         mark = self._marks.setdefault(index, self._expected.pop(index, _Mark()))
         if len(self._marks) > MARKS_MAX:
-            self._marks.pop(min(self._marks)).settle(None, "too many were marked after it")
+            self._marks.pop(min(self._marks)).settle(None, "too many newer markers followed")
         return mark
 
 

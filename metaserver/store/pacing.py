@@ -1,9 +1,9 @@
 """Keeps worker threads from holding the interpreter lock long enough to delay the event loop.
 
 A thread releases the lock when it blocks, or on request after the switch interval (5 ms). An event loop that wakes up while
-another thread computes therefore waits for milliseconds. So the writing thread processes keys in stretches of at most about 100
-us, and calls `rest` in between. That must be a real sleep: a thread that only releases the lock reacquires it before the loop's
-thread is awake. A long C call holds the lock too, so `sorted_runs` sorts without one.
+another thread computes therefore waits for milliseconds. So the writing thread processes keys in stretches of at most about 0.1
+ms, and calls `rest` in between. That must be a real sleep: a thread that only releases the lock reacquires it before the loop's
+thread is awake. A long C call holds the lock too, so `sorted_runs` sorts in many short calls.
 """
 
 from __future__ import annotations

@@ -20,7 +20,8 @@ from keelfs.metaserver.store.errors import StoreCorrupt, WouldBlock
 from keelfs.metaserver.store.page_walk import PageFile, PageSpan
 from keelfs.metaserver.store.pairs import Pair
 
-#: A page that was in memory counts as such for this long. Finding a page takes some 25 µs, and finding it again 1 µs.
+#: A page that was found in memory is assumed to stay there for this long. Locating a page takes about 25 µs, and a cached
+#: lookup 1 µs.
 KNOWN_S: Final = 1.0
 _KNOWN_MAX: Final = 4096
 #: One attempt locates at most this many pages, which bounds its time.
@@ -39,11 +40,11 @@ class _Pages:
     """The file as of its last commit, and the pages that were found in memory. Raises OSError, StoreCorrupt."""
 
     def __init__(self, path: Path) -> None:
-        self.ends_s: Final = time.monotonic() + KNOWN_S
+        self.expires_s: Final = time.monotonic() + KNOWN_S
         self.file: Final = PageFile(path)
         self.lows: Final[list[bytes]] = []  # the `low` of each span, ascending
         self.spans: Final[list[PageSpan]] = []
-        # Only for mincore.
+        # This mapping is never read. It only gives mincore an address.
         self._address: int = _libc.mmap(None, self.file.size, 0, mmap.MAP_SHARED, self.file.fileno(), 0)
         if self._address == ctypes.c_void_p(-1).value:
             self.file.close()
@@ -80,7 +81,7 @@ class ResidentReads:
 
     def begin(self) -> None:
         self._walks = 0
-        if self._pages is not None and (time.monotonic() > self._pages.ends_s or len(self._pages.lows) > _KNOWN_MAX):
+        if self._pages is not None and (time.monotonic() > self._pages.expires_s or len(self._pages.lows) > _KNOWN_MAX):
             self.forget()
         if self._pages is None:
             with contextlib.suppress(OSError, StoreCorrupt):  # then reads block, as they do without this class

@@ -82,7 +82,7 @@ def decode(chunks: Iterable[bytes]) -> Iterator[list[Pair]]:
     ended = False
     for chunk in chunks:
         if ended and chunk:
-            raise ValueError("the state goes on after its end")
+            raise ValueError("the state has data after its end")
         buffer += chunk
         offset = 0
         run: list[Pair] = []
@@ -113,7 +113,7 @@ def decode(chunks: Iterable[bytes]) -> Iterator[list[Pair]]:
                 yield run
                 run, run_bytes = [], 0
         if ended and len(buffer) > offset:
-            raise ValueError("the state goes on after its end")
+            raise ValueError("the state has data after its end")
         del buffer[:offset]
         if run:
             yield run
@@ -124,4 +124,4 @@ def decode(chunks: Iterable[bytes]) -> Iterator[list[Pair]]:
 def _check_end(buffer: bytearray, offset: int, count: int) -> None:
     _, value_bytes, claimed_count = _END.unpack_from(buffer, offset)
     if value_bytes or claimed_count != count:
-        raise ValueError(f"the state has {count} pairs, and says that it has {claimed_count}")
+        raise ValueError(f"the state has {count} pairs, but says that it has {claimed_count}")

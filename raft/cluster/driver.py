@@ -128,14 +128,14 @@ class NodeDriver:
         """Tick the node, and schedule the next tick after the delay that it requests."""
         self._next_tick.cancel()
         if not self._closed:
-            waits, now_s = self.node.examination.waits, waiting_clock()
+            waits, now_s = self.node.fitness.waits, waiting_clock()
             waits.record(Wait.LOOP, now_s - self._tick_due_s)
             waits.record(Wait.APPLY, now_s - self._awaited_since_s)
             self.input(self._tick)
 
     def _tick(self) -> None:
         delay = self.node.tick()
-        self.node.examine(waiting_clock)
+        self.node.check_fitness(waiting_clock)
         self.on_tick()
         self._tick_due_s = waiting_clock() + delay
         self._next_tick.reset(delay)
@@ -153,8 +153,8 @@ class NodeDriver:
 
     # -- peer_transport.Consensus ----------------------------------------------------------------------------------------------
 
-    def acquaintances(self) -> Membership:
-        return self.node.acquaintances
+    def known_members(self) -> Membership:
+        return self.node.known_members
 
     def hello_state(self) -> HelloState:
         raft_log = self.node.raft_log
@@ -185,8 +185,7 @@ class NodeDriver:
         self._flush_due = False
         self._run_or_halt(self._begin_flush)
         if self.node.needs_sync:
-            # A follower, or a leader with a single writer, has nothing else to do during the sync, so the sync may block the
-            # loop.
+            # A follower, or a leader with a single writer, has nothing else to do meanwhile, so the sync may block the loop.
             idle = len(self._calls.open) <= 1 and time.monotonic() - self._read_at > _READERS_S
             self._syncer.run(self._sync, self.node.raft_log.unsynced_bytes, self._sync_ended, idle=idle)
         else:
@@ -253,7 +252,7 @@ class NodeDriver:
             raise error
 
     def _sync_ended(self, failure: Exception | None) -> None:
-        self.node.examination.waits.record(Wait.SYNC, self._syncer.last_s)
+        self.node.fitness.waits.record(Wait.SYNC, self._syncer.last_s)
         self._synced(failure)
 
     def _synced(self, failure: Exception | None) -> None:

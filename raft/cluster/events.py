@@ -27,7 +27,7 @@ from keelfs.raft.peer.peer_transport import PeerTransport
 log = get_logger(__name__)
 
 
-class Standing(NamedTuple):
+class RoleState(NamedTuple):
     """A node's role, the leader that it knows, and its term."""
 
     role: str
@@ -49,7 +49,7 @@ class EventHandler:
         failed: asyncio.Future[ReplicationError],
         on_state_wrong: Callable[[str], None],
     ) -> None:
-        self.standing = Standing("follower", None, 0)
+        self.role_state = RoleState("follower", None, 0)
         self.membership = membership
         self.leading = False
         self._name = name
@@ -124,15 +124,14 @@ class EventHandler:
         if entry.kind == MARKER:
             self._state.mark(entry.index, entry.payload)
         else:
-            # Internal entries must advance the applied index too, or the state's index would no longer match the log's (hazard
-            # E22).
+            # Internal entries must advance the applied index too, or it would no longer match the log (hazard E22).
             self._state.skip(entry.index)
-            if entry.kind == NOOP and self.standing.role == "leader" and entry.term == self.standing.term:
+            if entry.kind == NOOP and self.role_state.role == "leader" and entry.term == self.role_state.term:
                 self._set_leading(True)  # the state now holds everything that earlier leaders acknowledged
         return entry.index
 
     def _role_changed(self, role: str, leader: str | None, term: int) -> None:
-        before, self.standing = self.standing, Standing(role, leader, term)
+        before, self.role_state = self.role_state, RoleState(role, leader, term)
         if before.role == "leader" and (role != "leader" or term != before.term):
             self._set_leading(False)
         log.info("%s: %s in term %d, leader %s", self._name, role, term, leader or "unknown")

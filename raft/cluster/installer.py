@@ -32,7 +32,7 @@ class ImageInstaller:
         self._driver = driver
         self._events = events
 
-    async def place(self, index: int) -> tuple[int, Membership]:
+    async def term_and_membership(self, index: int) -> tuple[int, Membership]:
         raft_log = self._raft_log
         return await self._between_syncs(lambda: (raft_log.term_at(index), raft_log.membership_at(index)))
 

@@ -170,8 +170,7 @@ class ClusterReplicator:
         disk.make_directory(self._directory)
         diverged.require_unmarked(disk, self._directory)
         if options.peer_listen is None and not {BASE_NAME, HARD_STATE_NAME} <= set(disk.list(self._directory)):
-            # This also rebuilds a lost hard state from the log, which is safe because a single server has only ever voted for
-            # itself.
+            # This also rebuilds a lost hard state. That is safe, because a single server only ever votes for itself.
             self._found_single()
         identity = load_identity(disk, self._directory)
         if identity is None:
@@ -278,7 +277,7 @@ class ClusterReplicator:
         return self._calls.stopped is None and self._events.leading and self._state.index_applied >= self._node.commit_index
 
     async def read_barrier(self) -> int:
-        # A lambda, since `_node` exists only after `start`.
+        # The lambda delays the access to `_node`, which exists only after `start`.
         index: int = await self._request(lambda call: self._node.read(call))
         return index
 
@@ -297,7 +296,7 @@ class ClusterReplicator:
 
     def status(self) -> ReplicatorStatus:
         node, raft_log = self._node, self._raft_log
-        role, leader, term = self._events.standing
+        role, leader, term = self._events.role_state
         if self._calls.stopped is not None:
             role = "stopped"
         elif self._options.name not in self._events.membership.voters:
@@ -326,7 +325,7 @@ class ClusterReplicator:
 
     def leader(self) -> Member | None:
         # Clients can already connect during recovery, before `_events` exists.
-        name = self._events.standing.leader if hasattr(self, "_events") else None
+        name = self._events.role_state.leader if hasattr(self, "_events") else None
         return None if name is None else self._events.membership.get(name)
 
     def alone_s(self) -> float:
@@ -355,7 +354,7 @@ class ClusterReplicator:
         return self._transport.links()
 
     def record_wait(self, wait: Wait, seconds: float) -> None:
-        self._node.examination.waits.record(wait, seconds)
+        self._node.fitness.waits.record(wait, seconds)
 
     async def propose_marker(self, payload: bytes) -> int:
         index: int = await self._request(lambda call: self._node.propose(payload, call, MARKER))
@@ -369,7 +368,7 @@ class ClusterReplicator:
         return self._node.state_reports.at(index)
 
     def shared_index(self) -> int:
-        return self._node.agreement.shared(self._events.membership.voters)
+        return self._node.agreement.shared_index(self._events.membership.voters)
 
     def progress(self) -> Mapping[str, PeerProgress]:
         connected, peers = self._transport.connected(), self._node.peers

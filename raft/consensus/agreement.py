@@ -14,8 +14,8 @@ from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 
-KEPT: Final = 4096
-DIFFERING_KEPT: Final = 256  # digests kept per differing node: the verdict needs reports of other nodes at the same index
+DIGESTS_MAX: Final = 4096
+MISMATCHES_MAX: Final = 256  # digests kept per differing node: the verdict needs reports of other nodes at the same index
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +28,20 @@ class DigestVerdict:
 class _Reported:
     """The reports of one other node."""
 
-    ahead: deque[tuple[int, bytes]] = field(default_factory=lambda: deque(maxlen=KEPT))  # reports beyond this node's own index
+    ahead: deque[tuple[int, bytes]] = field(
+        default_factory=lambda: deque(maxlen=DIGESTS_MAX)
+    )  # reports beyond this node's own index
     agreed: int = 0  # the last index at which its digest matched this node's
     first: int = 0  # the first index at which its digest differed, 0 = none
     #: For each index with a mismatch: (the other node's digest, this node's digest).
-    differing: BoundedMap[int, tuple[bytes, bytes]] = field(default_factory=lambda: BoundedMap(DIFFERING_KEPT))
+    differing: BoundedMap[int, tuple[bytes, bytes]] = field(default_factory=lambda: BoundedMap(MISMATCHES_MAX))
 
 
 class Agreement:
     """This node's digests by index, and the reports of the others. Bounded: the oldest are dropped."""
 
     def __init__(self) -> None:
-        self._own: BoundedMap[int, bytes] = BoundedMap(KEPT)
+        self._own: BoundedMap[int, bytes] = BoundedMap(DIGESTS_MAX)
         self._reported: dict[str, _Reported] = {}
         self.newest = (0, b"")  # this node's last index and digest, if there is one
 
@@ -78,7 +80,7 @@ class Agreement:
                 reported.differing.put(reported_index, (peer_digest, own_digest))
         return reported.first
 
-    def shared(self, voters: frozenset[str]) -> int:
+    def shared_index(self, voters: frozenset[str]) -> int:
         """The last index at which a majority of `voters`, including this node, is known to have the same state; 0 if none."""
         agreed = sorted([reported.agreed for name, reported in list(self._reported.items()) if name in voters], reverse=True)
         needed = len(voters) // 2
@@ -88,7 +90,7 @@ class Agreement:
 
     def judge(self, own_name: str, voters: frozenset[str]) -> DigestVerdict | None:
         """Decide which nodes are wrong; None unless a majority of `voters` is known to agree at some index."""
-        # Newest first: chain digests never agree again once they differ, so a later index exposes at least as many nodes.
+        # Try the newest index first. A node that diverged earlier still differs there, because its digest is a chain.
         for index in sorted(
             {mismatch for reported in self._reported.values() for mismatch in reported.differing}, reverse=True
         ):

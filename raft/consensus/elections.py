@@ -40,8 +40,9 @@ class NodeEvents(Protocol):
     """
 
     def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
-        """Called with entries to apply, in order. Each is delivered once per process, with its token if it was
-        proposed here.
+        """Called with the entries to apply, in order.
+
+        Each entry is delivered once per process, with its token if it was proposed on this node.
         """
 
     def rejected(self, token: object, error: ReplicationError) -> None:
@@ -175,10 +176,10 @@ class Elections(Upstream):
         raise NotImplementedError
 
     def _report_role(self) -> None:
-        standing = (ROLE_NAMES[self.role], self.leader, self.term)
-        if standing != self._reported_role:
-            self._reported_role = standing
-            self.events.role(*standing)
+        role_state = (ROLE_NAMES[self.role], self.leader, self.term)
+        if role_state != self._reported_role:
+            self._reported_role = role_state
+            self.events.role(*role_state)
 
     # -- becoming leader -----------------------------------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ class _Report(NamedTuple):
 
 
 @dataclass(slots=True)
-class Examination:
+class FitnessState:
     """What a node knows about its own fitness and that of the other voters."""
 
     waits: RecentWaits = field(default_factory=RecentWaits)
@@ -60,44 +60,44 @@ class Examination:
 
 
 class Resignation(Replication):
-    examination: Examination
+    fitness: FitnessState
 
-    def examine(self, waiting_clock: Callable[[], float]) -> None:
+    def check_fitness(self, waiting_clock: Callable[[], float]) -> None:
         """Probe the other voters if a probe is due, and hand over the leadership if one of them is clearly fitter.
 
         Call it after each tick. `waiting_clock` must exclude this process's CPU time.
         """
-        exam, now = self.examination, self._clock()
-        if now < exam.probe_due_at or self.stopped is not None or not self.is_voter or self._alone:
+        fitness, now = self.fitness, self._clock()
+        if now < fitness.probe_due_at or self.stopped is not None or not self.is_voter or self._alone:
             return
         # If no majority has answered the previous probe, record its age now. Otherwise the slowest round trips would never be
         # sampled.
         self._end_probe()
-        exam.waits.sample()
+        fitness.waits.sample()
         if self.role == LEADER and self._transfer_to is None:
             self._resign_if_unfit(now)
         began_s = waiting_clock()
-        exam.probe += 1
-        exam.probe_due_at = now + PROBE_S
-        exam.answered = {self.name}
-        exam.probe_wait_s = lambda: waiting_clock() - began_s
-        probe = Probe(self.term, exam.probe, self._strain())
+        fitness.probe += 1
+        fitness.probe_due_at = now + PROBE_S
+        fitness.answered = {self.name}
+        fitness.probe_wait_s = lambda: waiting_clock() - began_s
+        probe = Probe(self.term, fitness.probe, self._strain())
         for voter in self._other_voters():
             self.send(voter, probe)
 
     def is_unfit(self, name: str) -> bool:
         """Whether this voter is silent, or so much more strained than this node that it might hand the leadership back."""
         strain = self._strains().get(name)
-        return strain is None or strain > max(TOLERATED, self.examination.waits.suspected() * MARGIN // 2)
+        return strain is None or strain > max(TOLERATED, self.fitness.waits.suspected() * MARGIN // 2)
 
     def _strain(self) -> int:
-        exam = self.examination
-        return max(exam.waits.suspected(), exam.penalty if self._clock() < exam.penalty_until else 0)
+        fitness = self.fitness
+        return max(fitness.waits.suspected(), fitness.penalty if self._clock() < fitness.penalty_until else 0)
 
     def _strains(self) -> dict[str, int]:
         """Return the strains that the other connected voters have recently reported, by name."""
         horizon = self._clock() - _REPORT_S
-        reports = self.examination.reports.items()
+        reports = self.fitness.reports.items()
         voters = self.members.voters
         return {
             name: probe.strain
@@ -107,46 +107,46 @@ class Resignation(Replication):
 
     def _on_probe(self, sender: str, message: Probe) -> None:
         if sender in self.members.voters:
-            exam, last = self.examination, self.examination.reports.get(sender)
+            fitness, last = self.fitness, self.fitness.reports.get(sender)
             # Probe IDs start over when the sender restarts. It then has no samples and would look perfectly fit, so it has to
             # qualify again.
-            counts = last.counts if last is not None and last.probe.id < message.id else exam.waits.counts.copy()
-            exam.reports[sender] = _Report(message, self._clock(), counts)
+            counts = last.counts if last is not None and last.probe.id < message.id else fitness.waits.counts.copy()
+            fitness.reports[sender] = _Report(message, self._clock(), counts)
         self.send(sender, ProbeReply(self.term, message.id))
 
     def _on_probe_reply(self, sender: str, message: ProbeReply) -> None:
-        if message.id == self.examination.probe:
-            self.examination.answered.add(sender)
-            if self._is_majority(self.examination.answered):
+        if message.id == self.fitness.probe:
+            self.fitness.answered.add(sender)
+            if self._is_majority(self.fitness.answered):
                 self._end_probe()
 
     def _end_probe(self) -> None:
-        exam = self.examination
-        if exam.probe_wait_s is not None:
-            exam.waits.record(Wait.MAJORITY, exam.probe_wait_s())
-            exam.probe_wait_s = None
+        fitness = self.fitness
+        if fitness.probe_wait_s is not None:
+            fitness.waits.record(Wait.MAJORITY, fitness.probe_wait_s())
+            fitness.probe_wait_s = None
 
     def _resign_if_unfit(self, now: float) -> None:
-        exam = self.examination
-        strain, cause = exam.waits.proven()
+        fitness = self.fitness
+        strain, cause = fitness.waits.proven()
         match_min = max(self.commit_index - self.flow.promote_lag, self.noop_index)
         candidates = fitter(strain, self._strains(), self.members.quorum)
-        tested = [name for name in candidates if exam.waits.is_proven_since(exam.reports[name].counts)]
+        tested = [name for name in candidates if fitness.waits.is_proven_since(fitness.reports[name].counts)]
         successor = self._best_voter(name for name in tested if self.peers[name].match >= match_min)
         if not successor:
             return
-        # A transfer has already failed in this term, so step down and leave the choice to an ordinary election.
-        if exam.resigned_term == self.term:
+        # If a transfer has already failed in this term, step down and leave the choice to an ordinary election.
+        if fitness.resigned_term == self.term:
             log.warning("this node steps down, because %s and no other node has taken over", cause.text)
             self._follow(self.term, None)
             return
-        if now > exam.penalty_until + _DAY_S:
-            exam.resignations = 0
+        if now > fitness.penalty_until + _DAY_S:
+            fitness.resignations = 0
         # Without the penalty, this node could look fit as soon as it stopped leading, and the leadership could rotate forever.
-        exam.penalty = min(strain, SLOWEST)
-        exam.penalty_until = now + _PENALTY.delay_s(exam.resignations)
-        exam.resigned_term = self.term
-        exam.resignations += 1
+        fitness.penalty = min(strain, SLOWEST)
+        fitness.penalty_until = now + _PENALTY.delay_s(fitness.resignations)
+        fitness.resigned_term = self.term
+        fitness.resignations += 1
         log.warning("this node hands the leadership over to %s, because %s; check its machine", successor, cause.text)
         self.transfer(successor, None)
 
@@ -164,12 +164,11 @@ class Resignation(Replication):
     def _become_leader(self) -> None:
         # Discard the old samples. An operator may have chosen this node after repairing it, and stale samples would make it
         # resign again.
-        self.examination.waits.clear()
+        self.fitness.waits.clear()
         super()._become_leader()
 
     def _defers_election(self) -> bool:
-        # A strained node defers for only one election timeout, because it may be the only node whose log is recent enough to
-        # win.
+        # A strained node defers for only one election timeout, because no other node's log may be recent enough to win.
         is_early = self.alone_s() <= self.timing.election_max_s + self.timing.heartbeat_s
         return super()._defers_election() or (is_early and bool(fitter(self._strain(), self._strains(), self.members.quorum)))
 

@@ -25,7 +25,7 @@ class ImageMeta:
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Asks whether the receiver would vote for the sender in `term`. It changes neither node's term or vote."""
+    """Asks whether the receiver would vote for the sender in `term`. The receiver changes neither its term nor its vote."""
 
     term: int
     last_index: int

@@ -26,7 +26,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
 from keelfs.raft.consensus.elections import NEVER, NodeEvents
-from keelfs.raft.consensus.handover import Examination, Resignation
+from keelfs.raft.consensus.handover import FitnessState, Resignation
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
@@ -73,7 +73,7 @@ class ImagePort(Protocol):
     def newest(self) -> ImageMeta | None:
         """The newest complete state image on this node."""
 
-    def want(self) -> None:
+    def start_creating(self) -> None:
         """Start creating a new state image, unless that is already in progress."""
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
@@ -106,7 +106,7 @@ class RaftNode(Resignation):
     ) -> None:
         self.agreement = Agreement()
         self.state_reports = StateReports()
-        self.examination = Examination()
+        self.fitness = FitnessState()
         self._images = images
         self._reads = Reads()
         self._unconfirmed: _Change | None = None  # the membership change that is not logged yet
@@ -392,7 +392,7 @@ class RaftNode(Resignation):
             self._continue_transfer()
 
     @property
-    def acquaintances(self) -> Membership:
+    def known_members(self) -> Membership:
         """The nodes to accept and to dial: the members, and members of earlier memberships while a change is uncommitted."""
         newest_first = [self.members]
         while newest_first[-1].index > self.commit_index:
@@ -400,7 +400,7 @@ class RaftNode(Resignation):
                 newest_first.append(self.raft_log.membership_at(newest_first[-1].index - 1))
             except ValueError:  # the previous membership was trimmed, so this one is committed
                 break
-        return members.acquaintances(newest_first)
+        return members.union(newest_first)
 
     def _report_committed_membership(self) -> None:
         """Report the membership again once it is committed, so that the transport disconnects removed nodes."""
@@ -482,16 +482,14 @@ class RaftNode(Resignation):
 
     def _require_settled(self) -> None:
         """Refuse a change until an entry of this term and the previous change are committed (thesis 4.1 and its erratum)."""
-        # Memberships that are two changes apart can have disjoint majorities, and so two leaders (hazard E1). A deposed leader
-        # may also hold an uncommitted change that this node has never seen. Committing the no-op ensures that it cannot win
-        # with it.
+        # Memberships that are two changes apart can have disjoint majorities, which could elect two leaders (hazard E1). A
+        # deposed leader may also hold an uncommitted change that this node has never seen. Once this term's no-op is committed,
+        # the deposed leader's log is too old to win an election, even under that membership.
         if self._unconfirmed is not None or self.commit_index < max(self.noop_index, self.members.index):
             raise Refused(EAGAIN, "another change of the membership is not committed yet; try again")
 
     def _require_caught_up(self, after: Membership) -> None:
-        """Refuse to promote a learner that is too far behind, because commits could stall until it catches up
-        (thesis 4.2.1).
-        """
+        """Refuse to promote a lagging learner, because commits could stall until it catches up (thesis 4.2.1)."""
         for name in after.voters - self.members.voters:
             peer = self.peers.get(name)
             lag = self.raft_log.last_index - (peer.match if peer else 0)
@@ -588,7 +586,7 @@ class RaftNode(Resignation):
         for id_ in expired:
             self.events.rejected(reads.pop(id_).token, self.not_leader())
 
-    # -- handing over ----------------------------------------------------------------------------------------------------------
+    # -- handing entries to the state machine ----------------------------------------------------------------------------------
 
     def _hand_over(self) -> None:
         """Hand committed, locally durable entries to the state machine, in order and within the limits in Flow."""
@@ -681,7 +679,7 @@ class RaftNode(Resignation):
             # Retain the log from now on, or it could be trimmed past the new image before that is even finished.
             if peer.catch_up is None or not peer.catch_up.is_waiting:
                 peer.catch_up = CatchUp(self.raft_log.base_index, peer.last_contact_at, is_waiting=True)
-            self._images.want()
+            self._images.start_creating()
             return
         if peer.offered is None or peer.offered[0] != newest.index:
             peer.catch_up = CatchUp(newest.index, now)
@@ -780,7 +778,7 @@ class RaftNode(Resignation):
     def _settle_image(self) -> None:
         """Reset the log so that it continues after the installed state image.
 
-        If a full disk refuses this, the log is unchanged, and no entries are handed over until a later flush succeeds.
+        If a full disk refuses this, no entries are handed over until a later flush has repeated the reset successfully.
         """
         if self._settling is None:
             return
@@ -793,8 +791,8 @@ class RaftNode(Resignation):
         self._settling = None
         if self._reply is not None and self._reply.match > self.raft_log.last_index:
             self._reply = None  # the reply would acknowledge entries that the reset has dropped
-        # The image proves only that its own index is committed. Later entries in this log may be a deposed leader's (hazard
-        # E21).
+        # The image proves only that the entries up to its index are committed. Later entries in this log may come from a
+        # deposed leader (hazard E21).
         self.commit_index = max(self.commit_index, image.index)
         self.handed_index = self._applied_index = image.index
         self._handed_bytes.clear()

@@ -12,7 +12,7 @@ INTERVAL_S: Final = 60.0
 KEYS_MAX: Final = 256
 
 
-class Notices:
+class LogThrottle:
     def __init__(self) -> None:
         self._silent_until: BoundedMap[Hashable, float] = BoundedMap(KEYS_MAX)
 

@@ -108,8 +108,8 @@ class Progress:
         probed = self.probed
         # Back up by at least one entry, whatever the hint says, unless `match` is reached.
         self.restart(min(hint, self.next - 2))
-        # The follower asks for the very entries that it was just sent, so it cannot store them now. Resending them before
-        # `retry_at` would be a busy loop.
+        # If the follower asks for the very entries that it was just sent, it cannot store them now. Resending them at once
+        # would be a busy loop.
         if self.next == probed:
             self.held_until = retry_at
 

@@ -70,8 +70,7 @@ class Replication(Elections):
         self.leader = self.name
         self.round = self._confirmed_round = 0
         self.batching = Batching(self.timing, self.flow)
-        # Match indexes from an earlier leadership are invalid, because another leader may have truncated the followers' logs
-        # since.
+        # Discard the match indexes of any earlier leadership: another leader may have truncated the followers' logs since.
         self.peers = {name: Progress(self.raft_log.last_index + 1, now) for name in self._others}
         self._tokens = {}
         # Entries of earlier terms are committed only along with one of this term (section 5.4.2). Without the no-op, they and
@@ -248,7 +247,7 @@ class Replication(Elections):
                 return new_entries[0].index - 1
             if raft_log.membership is not self._reported_membership:
                 self._refresh_membership()
-        # This is not `last_index`: entries beyond the message have not been compared, and the leader must not count them.
+        # Do not return `last_index`: entries beyond the message have not been compared, so the leader must not count them.
         return prev + len(entries)
 
     def _first_new(self, entries: tuple[LogEntry, ...]) -> int:
@@ -342,7 +341,7 @@ class Replication(Elections):
     # -- one durable write for all -------------------------------------------------------------------------------------------
 
     def _synced(self, failure: ReplicationError | None) -> None:
-        """Handle the outcome of a sync. If a full disk has dropped the new entries, none of them must be acknowledged."""
+        """Handle the outcome of a sync. If a full disk has dropped the new entries, they must not be acknowledged."""
         if isinstance(failure, Refused):
             self._retract_unsynced(failure)
         elif failure is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-KEPT: Final = 8
+MARKERS_MAX: Final = 8
 
 
 class StateReports:
@@ -21,7 +21,7 @@ class StateReports:
     def report(self, name: str, index: int, digest: bytes) -> None:
         """Record the digest of `name` at the marker `index`. The first report counts: a state at an index never changes."""
         self._marks.setdefault(index, {}).setdefault(name, digest)
-        while len(self._marks) > KEPT:
+        while len(self._marks) > MARKERS_MAX:
             del self._marks[min(self._marks)]
 
     def at(self, index: int) -> dict[str, bytes]:

@@ -308,7 +308,7 @@ class IncomingImage:
         return self._offset
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self._offset == self._size
 
     def write(self, offset: int, data: bytes) -> int:
@@ -331,7 +331,7 @@ class IncomingImage:
 
         After ImageDamaged, the file has been removed and the transfer must start over. After OSError, the file is kept.
         """
-        if not self.whole:
+        if not self.is_complete:
             raise ValueError(f"{self._offset} of {self._size} bytes are here")
         self.close()
         try:

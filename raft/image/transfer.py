@@ -55,7 +55,7 @@ RETRY_S: Final = 5.0  # the delay after a failure to create an image
 class ImageOwner(Protocol):
     """The callbacks that ImageTransfer needs from the replicator."""
 
-    async def place(self, index: int) -> tuple[int, Membership]:
+    async def term_and_membership(self, index: int) -> tuple[int, Membership]:
         """Return the term of the applied entry `index`, and the membership in effect at that index."""
 
     async def prepare(self, image: ImageMeta, membership: Membership) -> None:
@@ -114,7 +114,7 @@ class ImageTransfer:
         newest = self._newest
         return None if newest is None else newest[0]
 
-    def want(self) -> None:
+    def start_creating(self) -> None:
         if not self._creating:
             self._creating = True
             self._tasks.start(self._make())
@@ -196,7 +196,7 @@ class ImageTransfer:
     async def _write(self, directory: str, *, counted: bool = False) -> tuple[ImageMeta, str]:
         capture = await self._state.capture()
         try:
-            term, membership = await self._owner.place(capture.index)
+            term, membership = await self._owner.term_and_membership(capture.index)
             creator = f"node {self._name}"
             header = ImageHeader(
                 self._identity.cluster_id, capture.index, term, membership, capture.digest, creator, time.time_ns()
@@ -220,7 +220,7 @@ class ImageTransfer:
             self._replace((meta, path))
             log.info("a state image of entry %d was made for a follower: %d bytes", meta.index, meta.size)
         except (OSError, ValueError, ReplicationError) as error:
-            log.warning("no state image for a follower that needs one: %s", error)
+            log.warning("cannot create a state image for a lagging follower: %s", error)
             await asyncio.sleep(RETRY_S)
         finally:
             self._creating = False

@@ -68,7 +68,7 @@ class BaseFile:
         if data is not None:
             self.value = _decode(data, os.path.join(directory, FILE_NAME))
             # The file just read may be only in the page cache. Make it durable before entries are trimmed in reliance on it.
-            reserve.settle(FILE_NAME, data)
+            reserve.make_durable(FILE_NAME, data)
 
     def save(self, value: LogBase) -> None:
         """Save the value durably.
@@ -88,7 +88,7 @@ class BaseFile:
         self.value, self.exists = value, True
 
 
-def is_of_node(disk: Disk, directory: str) -> bool:
+def is_cluster_node(disk: Disk, directory: str) -> bool:
     """Whether the directory's base file belongs to a cluster node, not a single server. Raises LogCorrupt, OSError."""
     data = load(disk, directory, FILE_NAME, _SIZE_MAX)
     return data is not None and not _decode(data, os.path.join(directory, FILE_NAME)).membership.is_single

@@ -53,7 +53,7 @@ class HardStateFile:
         self.state = HardState() if data is None else _decode(data, path)
         # The file just read may be only in the page cache. Make it durable, or a power loss could undo a vote that this node
         # has confirmed in the meantime.
-        self._write(self.state, self._reserve.replace if data is None else self._reserve.settle)
+        self._write(self.state, self._reserve.replace if data is None else self._reserve.make_durable)
 
     def save(self, state: HardState) -> None:
         """Save the state durably. Raises Stopped if the disk fails: the content is unknown until the file is reopened."""

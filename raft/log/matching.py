@@ -22,7 +22,7 @@ _SINGLE_ADVICE = "Restore files that belong together; to go on with the state al
 
 
 @dataclass(frozen=True, slots=True)
-class FoundFiles:
+class FileSummary:
     directory: str  # for messages
     state_index: int  # the state holds every entry up to here
     first: int  # the log's first index; last + 1 if the log is empty
@@ -41,7 +41,7 @@ class RepairSteps:
     base: LogBase | None = None  # replace the base file by this
 
 
-def match(files: FoundFiles) -> RepairSteps:
+def match(files: FileSummary) -> RepairSteps:
     """Plan the repairs that make the log's files agree with each other and with the state. Raises LogCorrupt."""
     applied = files.state_index
     reset, base = _reset(files), _base(files)
@@ -67,14 +67,13 @@ def match(files: FoundFiles) -> RepairSteps:
     return RepairSteps(reset, base)
 
 
-def _reset(files: FoundFiles) -> tuple[int, int] | None:
+def _reset(files: FileSummary) -> tuple[int, int] | None:
     """Return the (index, term) to which the log must be reset, or None if it needs no reset."""
     base = files.base
     if base is None:
         return None
     if base.membership.is_single and files.last == 0 and files.state_index:
-        # The operator has moved a damaged log away. A single server has no peer to recover from, so it continues from its
-        # state.
+        # The operator has moved a damaged log away. A single server has no peers, so it continues from its state.
         return files.state_index, files.hard_state.term
     pending = base.pending
     if pending is None or pending.index != files.state_index or pending.term == files.pending_term:
@@ -84,7 +83,7 @@ def _reset(files: FoundFiles) -> tuple[int, int] | None:
     return pending.index, pending.term
 
 
-def _base(files: FoundFiles) -> LogBase | None:
+def _base(files: FileSummary) -> LogBase | None:
     """Return the base file's new content, with the pending installation completed or dropped. None if none is pending."""
     base = files.base
     if base is None or base.pending is None:

@@ -28,7 +28,7 @@ from keelfs.raft.log.base import BaseFile, Installation, LogBase
 from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import NodeIdentity, load_identity
-from keelfs.raft.log.matching import FoundFiles, match
+from keelfs.raft.log.matching import FileSummary, match
 from keelfs.raft.log.record import MEMBERSHIP, LogEntry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
@@ -136,7 +136,7 @@ class RaftLog:
         pending = base.pending if base else None
         is_in_log = pending is not None and wal.first_index - 1 <= pending.index <= wal.last_index
         repair = match(
-            FoundFiles(
+            FileSummary(
                 self._directory,
                 state_index,
                 wal.first_index,
@@ -367,7 +367,7 @@ class RaftLog:
         """Make the log continue after a state image that has replaced the state. Durable on return.
 
         If the log has the image's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
-        Raises Refused (the log then still precedes the new state, so the call must be repeated) and Stopped.
+        Raises Refused (the reset is then incomplete, and the call must be repeated) and Stopped.
         """
         if self._base.value.pending != Installation(index, term, membership):
             self.prepare_reset(index, term, membership)
@@ -378,7 +378,7 @@ class RaftLog:
             self._tail.clear(index + 1)
             self._last = index
         later = [logged for logged in self._memberships if logged.index > index] if agrees else []
-        # Clear the pending installation last. After an earlier crash, recovery needs it to complete the reset.
+        # Clear the pending installation last. If the node crashes before this point, recovery needs it to finish the reset.
         self._base.save(LogBase(membership))
         self._memberships = [membership, *later]
         self._assert_invariants()

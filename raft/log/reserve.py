@@ -47,7 +47,7 @@ class Reserve:
         if not self._is_allocated:
             self._fill()
 
-    def settle(self, name: str, data: bytes) -> None:
+    def make_durable(self, name: str, data: bytes) -> None:
         """Make a file durable. `data` is its content, which was just read and may be only in the page cache.
 
         The bytes were durable before the file got its name, so on a full disk it is enough to sync the name.

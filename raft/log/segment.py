@@ -110,8 +110,7 @@ class Segment:
             window = disk.read(self.fd, _WINDOW, position)
             run = run_of_records(window, self.tag, expected, count_max, self.term_last)
             if run.last is None:
-                # A record that is larger than the window looks incomplete. Read it whole before concluding that the log ends
-                # here.
+                # A record larger than the window looks incomplete. Read it whole before concluding that the log ends here.
                 header = header_at(window, 0, self.tag)
                 if header is None or header.size <= len(window):
                     break

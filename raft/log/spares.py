@@ -101,7 +101,7 @@ class SparePool:
             self._adopt(os.path.join(directory, name))
 
     @property
-    def short(self) -> bool:
+    def space_low(self) -> bool:
         """Whether the last attempt to create a spare ran out of space."""
         return self._out_of_space and self._spare is None
 
@@ -204,9 +204,7 @@ class SparePool:
             pass
 
     def _zero_step(self, target: Spare | None) -> bool:
-        """Fill the next part of `target` with zeros. Returns False when it is finished, has been taken, or cannot
-        be written.
-        """
+        """Zero the next part of `target`. Returns False if it is finished, has been taken, or cannot be written."""
         with self._lock:
             spare = self._spare
             if spare is None or spare is not target or self._closing or self._zeroed_to >= spare.size:

@@ -149,7 +149,7 @@ class Wal:
     @property
     def space_low(self) -> bool:
         """Whether there is no room for the next whole segment."""
-        return self._pool.short
+        return self._pool.space_low
 
     def append(self, entries: Sequence[LogEntry | tuple[int, int, bytes]]) -> int:
         """Append entries that continue the log; returns the bytes that now wait for `sync`. Raises Refused, Stopped."""
@@ -206,10 +206,9 @@ class Wal:
         return self._durable
 
     def read(self, first: int, last: int, bytes_max: int = _NO_LIMIT) -> list[LogEntry]:
-        """Return the entries from `first` to `last`, inclusive: as many as fit in `bytes_max`, but at least one. Raises
-        LogCorrupt, OSError.
+        """Return the entries from `first` to `last`, inclusive: as many as fit in `bytes_max`, but at least one.
 
-        Entries that were appended but are not durable yet are returned too.
+        Entries that were appended but are not durable yet are returned too. Raises LogCorrupt, OSError.
         """
         with self._state_lock:
             segments, durable = tuple(self._segments), self._durable
@@ -323,8 +322,7 @@ class Wal:
             self._disk.write_durable(segment.fd, data, end)
         except OSError as error:
             if error.errno in _NO_SPACE:
-                # The caller will report these entries as refused. Records that did reach the disk must not reappear after a
-                # restart.
+                # The caller will report these entries as refused, so none of them may reappear after a restart.
                 self._erase(segment, end, len(data))
             raise
         with self._state_lock:

@@ -33,7 +33,7 @@ _REJOIN_ADVICE: Final = "remove the node from the cluster and add it again with 
 
 
 @dataclass(frozen=True, slots=True)
-class Circumstances:
+class HandshakeContext:
     """What this node knows of a connection before the Hello."""
 
     cluster_id: str
@@ -43,7 +43,7 @@ class Circumstances:
     proven: str | None  # the node in the verified certificate; None without TLS
 
 
-def judge(hello: Hello, local: Circumstances, book: PeerBook) -> PeerRefusal | None:
+def judge(hello: Hello, local: HandshakeContext, book: PeerBook) -> PeerRefusal | None:
     """Check a node's Hello. Returns the reason to refuse the node, or None if it may connect."""
     if hello.protocol != PROTOCOL:
         text = f"it speaks version {hello.protocol} of the peer protocol, this node {PROTOCOL}; run the same release on both"
@@ -59,7 +59,7 @@ def judge(hello: Hello, local: Circumstances, book: PeerBook) -> PeerRefusal | N
     return _judge_membership(hello, local.membership) or _judge_disk(hello, book)
 
 
-def belongs(name: str, incarnation: str, membership_index: int, membership: Membership) -> bool:
+def is_admissible(name: str, incarnation: str, membership_index: int, membership: Membership) -> bool:
     """Whether a connected node would still be accepted under this membership."""
     member = membership.get(name)
     if member is not None and member.incarnation == incarnation:
@@ -70,7 +70,7 @@ def belongs(name: str, incarnation: str, membership_index: int, membership: Memb
 
 
 def _judge_membership(hello: Hello, membership: Membership) -> PeerRefusal | None:
-    if belongs(hello.name, hello.incarnation, hello.membership_index, membership):
+    if is_admissible(hello.name, hello.incarnation, hello.membership_index, membership):
         return None
     if hello.name in membership:
         text = f"the disk of {hello.name} is not the one that was a member: {_REJOIN_ADVICE}"
@@ -79,12 +79,12 @@ def _judge_membership(hello: Hello, membership: Membership) -> PeerRefusal | Non
 
 
 def _judge_disk(hello: Hello, book: PeerBook) -> PeerRefusal | None:
-    objection = book.objection(hello.name, reported_disk(hello))
-    if objection is None:
+    evidence = book.rollback_evidence(hello.name, reported_disk(hello))
+    if evidence is None:
         return None
     return PeerRefusal(
         Reason.OLD_DISK,
-        f"the disk of {hello.name} is an old copy: {objection}. Bring the newest disk back, or {_REJOIN_ADVICE}",
+        f"the disk of {hello.name} is an old copy: {evidence}. Bring the newest disk back, or {_REJOIN_ADVICE}",
     )
 
 

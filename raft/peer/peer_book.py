@@ -75,7 +75,7 @@ class PeerBook:
     def get(self, name: str) -> KnownDisk | None:
         return self._peers.get(name)
 
-    def objection(self, name: str, reported: KnownDisk) -> str | None:
+    def rollback_evidence(self, name: str, reported: KnownDisk) -> str | None:
         """Return the evidence that the reported disk is an old copy, or None if there is none.
 
         `reported.term` and `reported.index` identify the last entry of its log.
@@ -94,7 +94,7 @@ class PeerBook:
             )
         return None
 
-    def met(self, name: str, reported: KnownDisk) -> None:
+    def record_start(self, name: str, reported: KnownDisk) -> None:
         """Record the start count and nonce of an accepted disk, and save them. A disk error is only logged."""
         recorded = self._peers.get(name)
         if recorded is None or recorded.incarnation != reported.incarnation:

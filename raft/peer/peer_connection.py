@@ -74,7 +74,7 @@ class ConnectionLimits:
 class ConnectionOwner(Protocol):
     """The interface that a connection needs from its owner (peer_transport.py)."""
 
-    def made(self, connection: PeerConnection) -> None:
+    def socket_connected(self, connection: PeerConnection) -> None:
         """Called when the socket is connected."""
 
     def hello(self) -> Hello:
@@ -188,11 +188,11 @@ class PeerConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = stream = cast("asyncio.Transport", transport)
-        # Otherwise uvloop buffers small writes until the end of the loop iteration, so the followers would get entries only
-        # after this node's own sync.
+        # Disable write buffering. Otherwise uvloop holds small writes until the end of the loop iteration, so the followers
+        # would get entries only after this node's own sync.
         stream.set_write_buffer_limits(0)
         if self.state is ConnectionState.CLOSED:  # it was closed while still connecting
-            self._owner.made(self)
+            self._owner.socket_connected(self)
             self._transport.abort()
             return
         self.address = _address_of(self._transport)
@@ -201,7 +201,7 @@ class PeerConnection(asyncio.Protocol):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._set_deadline(self._limits.handshake_s, self._on_handshake_timeout)
         self.last_contact_at = self._clock()
-        self._owner.made(self)
+        self._owner.socket_connected(self)
         if self._transport.is_closing():
             return
         if self._tls is None:

@@ -26,19 +26,19 @@ class DialTiming:
     """The first and the longest delay between attempts, and the initial delay of the node with the higher name."""
 
     first_s: float = 0.05
-    most_s: float = 2.0
-    patience_s: float = 0.5
+    max_s: float = 2.0
+    initial_delay_s: float = 0.5
 
 
 class PeerDialer:
     def __init__(
-        self, attempt: Callable[[], Awaitable[None]], timing: DialTiming, rng: random.Random, *, patient: bool, connected: bool
+        self, attempt: Callable[[], Awaitable[None]], timing: DialTiming, rng: random.Random, *, delayed: bool, connected: bool
     ) -> None:
-        """Start the dialing task on the running loop. `patient` delays dialing, and is set if the peer's name sorts lower."""
+        """Start the dialing task on the running loop. Set `delayed` if the peer's name sorts lower, so that it dials first."""
         self._attempt = attempt
         self._timing = timing
         self._rng = rng
-        self._initial_delay_s = timing.patience_s if patient else 0.0
+        self._initial_delay_s = timing.initial_delay_s if delayed else 0.0
         self._disconnected = asyncio.Event()
         if not connected:
             self._disconnected.set()
@@ -62,7 +62,7 @@ class PeerDialer:
         while True:
             await self._disconnected.wait()
             await asyncio.sleep(self._initial_delay_s * rng.uniform(1.0, 1.5))
-            backoff = Backoff(RetryPolicy(timing.first_s, timing.most_s, jitter=0.5), rng=rng)
+            backoff = Backoff(RetryPolicy(timing.first_s, timing.max_s, jitter=0.5), rng=rng)
             while self._disconnected.is_set():
                 try:
                     await self._attempt()

@@ -35,10 +35,10 @@ from keelfs.base.log import get_logger
 from keelfs.raft.api import LinkCounts
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
-from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.consensus.notices import LogThrottle
 from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Addresses, Membership
-from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, reported_disk
+from keelfs.raft.peer.peer_admission import HandshakeContext, Reason, is_admissible, judge, reported_disk
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, ConnectionState, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
@@ -75,7 +75,7 @@ class PeerLimits:
 class Consensus(Protocol):
     """The node that the transport serves."""
 
-    def acquaintances(self) -> Membership:
+    def known_members(self) -> Membership:
         """The nodes to accept and to dial."""
 
     def hello_state(self) -> HelloState: ...
@@ -116,7 +116,7 @@ class PeerTransport:
         self._clock = clock
         self._rng = rng
         self._limits = limits or PeerLimits()
-        self._notices = Notices()
+        self._log_throttle = LogThrottle()
         self._serials = itertools.count(1)
         self._pings = itertools.count(1)
         self._open: dict[str, PeerConnection] = {}
@@ -170,12 +170,12 @@ class PeerTransport:
 
     def introduce(self, peers: Mapping[str, str]) -> None:
         """Add alternative addresses at which to dial members, until this process exits. `peers` maps names to addresses."""
-        membership = self._consensus.acquaintances()
+        membership = self._consensus.known_members()
         self._introduced = {name: address for name, address in {**self._introduced, **peers}.items() if name in membership}
 
     def reconcile(self) -> None:
         """Dial new members and disconnect removed ones, after a change of the membership."""
-        membership = self._consensus.acquaintances()
+        membership = self._consensus.known_members()
         peer_names = self._others(membership)
         for name in self._dialers.keys() - peer_names:
             self._dialers.pop(name).stop()
@@ -184,13 +184,13 @@ class PeerTransport:
                 lambda name=name: self._dial(name),  # type: ignore[misc]  # mypy cannot infer a lambda with a default
                 self._limits.dialing,
                 self._rng,
-                patient=name < self._name,
+                delayed=name < self._name,
                 connected=name in self._open,
             )
         for name, connection in list(self._open.items()):
             hello = connection.hello
             assert hello is not None
-            if not belongs(name, hello.incarnation, hello.membership_index, membership):
+            if not is_admissible(name, hello.incarnation, hello.membership_index, membership):
                 connection.refuse(PeerRefusal(Reason.NOT_MEMBER, f"{name} is no longer a member of the cluster"))
 
     async def close(self) -> None:
@@ -247,7 +247,7 @@ class PeerTransport:
 
     async def _dial(self, name: str) -> None:
         """Try once to connect to a member, first at its introduced address. Returns when the outcome is known."""
-        member = self._consensus.acquaintances().get(name)
+        member = self._consensus.known_members().get(name)
         if member is None:
             return
         for address in dict.fromkeys((self._introduced.get(name, member.peer), member.peer)):
@@ -269,7 +269,7 @@ class PeerTransport:
                 raise
             await outcome
         except (OSError, ValueError) as error:  # a timeout is an OSError, and an invalid host name a ValueError
-            if self._notices.due("unreachable", name, address):
+            if self._log_throttle.due("unreachable", name, address):
                 log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
         finally:
             del self._dials[connection]
@@ -286,7 +286,7 @@ class PeerTransport:
         connection = self._open.pop(name)
         if self._closing:
             return
-        log.info("the connection to node %s is over: %s", name, connection.close_reason)
+        log.info("the connection to node %s was closed: %s", name, connection.close_reason)
         if name in self._dialers:
             self._dialers[name].disconnected()
         self._consensus.disconnected(name)
@@ -304,14 +304,14 @@ class PeerTransport:
             term=state.term,
             last_index=state.last_index,
             last_term=state.last_term,
-            membership_index=self._consensus.acquaintances().index,
+            membership_index=self._consensus.known_members().index,
             state_format=self._state_format,
             peer=self._addresses.peer,
             client=self._addresses.client,
             admin=self._addresses.admin,
         )
 
-    def made(self, connection: PeerConnection) -> None:
+    def socket_connected(self, connection: PeerConnection) -> None:
         """Register a connection. If too many are unidentified, drop the oldest: an honest peer needs only milliseconds."""
         self._all.add(connection)
         self._all_closed.clear()
@@ -325,11 +325,11 @@ class PeerTransport:
                 oldest.abort("too many connections wait for their handshake")
 
     def judge(self, connection: PeerConnection, hello: Hello) -> PeerRefusal | None:
-        membership = self._consensus.acquaintances()
-        local = Circumstances(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
+        membership = self._consensus.known_members()
+        local = HandshakeContext(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
         refusal = judge(hello, local, self._book)
         if refusal is None:
-            self._book.met(hello.name, reported_disk(hello))
+            self._book.record_start(hello.name, reported_disk(hello))
         return refusal
 
     def next_serial(self) -> int:
@@ -370,7 +370,7 @@ class PeerTransport:
             return  # a peer without a name, on a connection without TLS
         reason, detail = _printable(refusal.reason), _printable(refusal.detail)
         self.refused_by[peer] = PeerRefusal(reason, detail)
-        if self._notices.due("refused by", peer, reason):
+        if self._log_throttle.due("refused by", peer, reason):
             log.warning("node %s refuses this node (%s): %s", peer, reason, detail)
 
     def lost(self, connection: PeerConnection) -> None:
@@ -382,7 +382,9 @@ class PeerTransport:
             self._on_disconnected(hello.name)
         elif connection.faulted:
             peer_label = f"node {connection.peer}" if connection.peer is not None else "a connection"
-            if self._notices.due("fault", connection.peer or connection.address.rpartition(":")[0], connection.close_reason):
+            if self._log_throttle.due(
+                "fault", connection.peer or connection.address.rpartition(":")[0], connection.close_reason
+            ):
                 log.warning("%s at %s was refused: %s", peer_label, connection.address, connection.close_reason)
         if not self._all:
             self._all_closed.set()

@@ -362,9 +362,7 @@ class FrameSplitter:
         self._buffer += data
 
     def take(self) -> bytes | None:
-        """Return the next complete frame, or None if there is none yet. Raises WireError as soon as a length
-        exceeds `limit`.
-        """
+        """Return the next complete frame, or None if there is none yet. Raises WireError if its length exceeds `limit`."""
         start = self._offset + PREFIX.size
         if start > len(self._buffer):
             return None

@@ -28,7 +28,7 @@ from typing import Any
 from tests.kit.forks import Fork
 from tests.kit.repository import ROOT
 
-#: Prefixes of the sites' names, by the reason why no example has their bytes.
+#: Name prefixes of the sites that are not mutated, grouped by the reason.
 EXEMPT = {
     "memory, temporary files, protocols, the kernel's structures, and the disk cache": (
         *(f"fuseclient/kernel/{name}.py" for name in ("file_attributes", "protocol", "replies")),
@@ -48,7 +48,7 @@ EXEMPT = {
     "these only look up or read a record, whose layout another site defines": (
         *(f"keelfs/core/codec.py:{name}:" for name in ("_file_unpack", "decode_inodes", "inode_parent", "parent_of_account")),
         *("keelfs/core/cluster/move_keys.py:changes:", "keelfs/core/inode/use_pages.py:day_of:", "keelfs/core/invariants/"),
-        *("keelfs/core/repair/snapshots.py:_versions:", "keelfs/core/snapshots/view.py:get:"),
+        *("keelfs/core/repair/snapshots.py:_versions_prefix:", "keelfs/core/snapshots/view.py:get:"),
         *("keelfs/core/space/budgets.py:volume_of:", "keelfs/core/volumes.py:narrowed:"),
         *("metaserver/background/overhead.py", "raft/log/segment.py:records_after:"),
     ),

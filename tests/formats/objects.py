@@ -65,7 +65,7 @@ def read_blocks() -> dict[str, str]:
 def read_others() -> dict[str, Any]:
     store = _open_store()
     owner = ownership.read(store, "main")
-    assert mirror_store.is_of_mirror(store)
+    assert mirror_store.is_mirror_store(store)
     return {
         "inline": [inline.key_id_of(store.get("inline")), inline.decrypt(store.get("inline"), DATA_KEY).decode()],
         "owner": [owner.cluster, owner.volume, owner.name, owner.admins, owner.since_s, owner.next_slice, owner.archive],

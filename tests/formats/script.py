@@ -232,7 +232,7 @@ def _load(log: Recorder, mount: Session) -> None:
     volume, root = reads.volume(log.state, mount.volume), reads.getattr(log.state, mount.root)
     dump_header = tree_dump.header(log.state, volume, root, path=b"", index=1, cluster_id="oslo", dump="dump")
     header, *batches, end = dump_frames.frames(io.BytesIO(b"".join(tree_dump.file_of(log.state, dump_header, root))).read)
-    copy = log.serve(dumps.beginning("loaded", header.message)).first
+    copy = log.serve(dumps.begin_load_op("loaded", header.message)).first
     for number, batch in enumerate(batches):
         log.serve(log_format.load_nodes(copy, number, batch.message))
     log.serve(ops.FinishLoad(copy, len(batches), dump_pb2.End.FromString(end.message).nodes))

@@ -72,7 +72,7 @@ def running(directory: Path) -> Iterator[RunningServer]:
 def write() -> None:
     KEY_FILE.touch(0o600)
     KEY_FILE.write_text(KEY.hex())
-    node_directory.found(NODE, node_settings.complete(name="n1", listen="127.0.0.1:7420"))
+    node_directory.found_new_cluster(NODE, node_settings.complete(name="n1", listen="127.0.0.1:7420"))
     with running(NODE) as server:
         formatting.create_volume(server.admin, "plain", {"store": STORE, "block_bytes": 65536})
         server.admin.set_backups(STORE, KEY)
@@ -92,7 +92,7 @@ def write() -> None:
     (NODE / "state/data.mdb").write_bytes(checkpoint)  # as after a crash: the second volume is only in the log
     Path("marker").write_bytes(marks.encode(marks.KeyRange(b"after", True, 1000)))  # an entry of Raft's log
     waivers.add(NODE, 1 << 40)
-    PeerBook.open(RealDisk(), str(NODE)).met("n2", KnownDisk("disk", 5, bytes(range(16))))
+    PeerBook.open(RealDisk(), str(NODE)).record_start("n2", KnownDisk("disk", 5, bytes(range(16))))
     with running(SINGLE) as server:
         _load_dumps(server)
     for directory in (NODE, SINGLE):
@@ -107,7 +107,7 @@ def _write_setup_files() -> None:
     for name, nodes in (("one", 1), ("three", 3)):
         (SETUP / name).mkdir(parents=True)
         local_plan.plan(Path("/proc/self/cwd", SETUP, name), nodes)
-    group_directory.want(SETUP, 3)
+    group_directory.request_groups(SETUP, 3)
     group_directory.note_start(SETUP, 2)
     group_directory.path(SETUP, 2).mkdir(parents=True)
     mirror_nodes.write(group_directory.path(SETUP, 2), ["n1", "n2"])
@@ -117,7 +117,11 @@ def read_setup_files() -> dict[str, Any]:
     plans = [local_plan.plan(SETUP / name) for name in ("one", "three")]
     return {
         "plans": [f"{plan.data(node)} {node.listen} {node.admin} {node.peer}" for plan in plans for node in plan.nodes],
-        "groups": [group_directory.wanted(SETUP), group_directory.further(SETUP), group_directory.has_started(SETUP, 2)],
+        "groups": [
+            group_directory.requested_count(SETUP),
+            group_directory.additional_groups(SETUP),
+            group_directory.has_started(SETUP, 2),
+        ],
         "mirror nodes": mirror_nodes.read(group_directory.path(SETUP, 2)),
     }
 
@@ -145,7 +149,7 @@ def _fill(server: RunningServer, name: str) -> None:
 def _load_dumps(server: RunningServer) -> None:
     for path in sorted(Path().glob("*.dump")):
         with path.open("rb") as file:
-            volume_load.load(server.admin, dump_file.checked(file, path.name), path.stem, "", adopt=False)
+            volume_load.load(server.admin, dump_file.verified_frames(file, path.name), path.stem, "", adopt=False)
 
 
 def _describe(volume: keelfs.Volume, path: str) -> Iterator[tuple[str, str]]:
@@ -215,9 +219,9 @@ def read_dumps() -> dict[str, Any]:
 
 
 def read_backups() -> dict[str, Any]:
-    with source.in_store(STORE, "", KEY_FILE) as opened:
+    with source.open_store_archive(STORE, "", KEY_FILE) as opened:
         names = [backup.name for backup in source.backups(opened.archive, "plain")]
-        # Does not probe the old nodes.
+        # With `force`, the restore does not probe the addresses of the old nodes.
         options = cluster_restore.ClusterRestoreOptions(Path("restored").absolute(), force=True)
         assert cluster_restore.restore(opened, options, silent).problems == []
     with running(options.data) as server:

@@ -22,8 +22,7 @@ from keelfs.protos.attr_layout import ATTR
 from tests.formats.objects import DATA_KEY
 
 _FILE = Path("takeover")
-#: A mount leaves these records only if it is interrupted at the right moment, so the example fills them with the bytes 0, 1, 2,
-#: ...
+#: A mount leaves these records only if it is interrupted at the right moment, so the example uses filler bytes.
 _HEADS = {
     kinds.SESSION: kinds.SESSION_HEAD,
     kinds.CHANGE: kinds.CHANGE_HEAD,

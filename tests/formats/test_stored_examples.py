@@ -52,7 +52,7 @@ def test_the_current_version_has_all_stored_examples() -> None:
 
 @pytest.mark.parametrize("example", ["node", "single server", "dumps", "backups"])
 def test_expected_json_matches_the_files_that_were_written(example: str) -> None:
-    """expected.json records whatever the readers returned, so it could also record that they found nothing."""
+    """Guard against empty expectations: expected.json records whatever the readers returned, even if they found nothing."""
     contents = examples.expected(NEWEST)[example]
     for volume in ("plain", "encrypted"):
         assert hashlib.sha256(objects.PAYLOAD).hexdigest()[:16] in contents[f"{volume}/project/large"]

@@ -17,7 +17,7 @@ class Fork:
     def __init__(self, act: Callable[[], Any]) -> None:
         self._read_fd, write_fd = os.pipe()
         with warnings.catch_warnings():
-            # Forking with threads is safe: the child runs none of their code.
+            # Python warns about forking with threads, but the child runs none of their code.
             warnings.simplefilter("ignore", DeprecationWarning)
             self._pid = os.fork()
         if not self._pid:

@@ -41,8 +41,14 @@ _PROBES: Final = {
     # fusermount3 is not enough: tests force unmounts, and use their mounts as other users.
     "fuse": ("FUSE mounts (root with CAP_SYS_ADMIN, and /dev/fuse)", lambda: _can_mount() and _succeeds(": </dev/fuse")),
     "namespaces": ("namespaces and tmpfs mounts (root with CAP_SYS_ADMIN)", _can_mount),
-    "network": ("virtual networks (root with CAP_SYS_ADMIN and CAP_NET_ADMIN, ip, iptables)", lambda: not network.why_not()),
-    "disks": ("virtual disks (root with CAP_SYS_ADMIN, loop devices, mkfs.ext4)", lambda: _can_mount() and not disk.why_not()),
+    "network": (
+        "virtual networks (root with CAP_SYS_ADMIN and CAP_NET_ADMIN, ip, iptables)",
+        lambda: not network.why_unavailable(),
+    ),
+    "disks": (
+        "virtual disks (root with CAP_SYS_ADMIN, loop devices, mkfs.ext4)",
+        lambda: _can_mount() and not disk.why_unavailable(),
+    ),
     "cgroups": ("cgroups (root, and a writable /sys/fs/cgroup)", _can_make_cgroups),
     "kernel-stacks": ("kernel stacks (CAP_SYS_ADMIN outside user namespaces)", lambda: _succeeds("cat /proc/self/stack")),
     "history": ("the history of the repository (a clone, not an archive)", (ROOT / ".git").exists),

@@ -29,6 +29,7 @@ def tables(text: str) -> list[list[list[str]]]:
 
 
 def codes(cell: str) -> list[str]:
+    """Return the `code spans` of a Markdown table cell."""
     return _CODE.findall(cell)
 
 

@@ -16,7 +16,7 @@ def marked(size: int) -> bytes:
     return b"".join(MARKER + noise.randbytes(1000) for _ in range(size // 1000 + 1))[:size]
 
 
-def any_has(top: Path, needle: bytes) -> bool:
+def any_file_contains(top: Path, needle: bytes) -> bool:
     """Whether a file below `top` has these bytes. Skips holes: the takeover records and the state are sparse."""
     for path in [top] if top.is_file() else [Path(folder, name) for folder, _, names in os.walk(top) for name in names]:
         with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # a socket, removed, or no more data

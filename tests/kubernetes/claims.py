@@ -20,7 +20,7 @@ def from_snapshot(name: str) -> Json:
     return {"apiGroup": GROUP, "kind": "VolumeSnapshot", "name": name}
 
 
-def is_cut(item: Json) -> bool:
+def is_ready_to_use(item: Json) -> bool:
     return bool(item.get("status", {}).get("readyToUse"))
 
 

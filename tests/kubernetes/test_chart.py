@@ -14,7 +14,7 @@ import yaml
 
 from keelfs import __version__
 from keelfs.cli.commands.csi.meta import _read_backup_values
-from keelfs.csi.meta.backups import Values
+from keelfs.csi.meta.backups import BackupValues
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.pod_options import ContainerOptions
 from keelfs.metaserver.groups.addresses import shifted
@@ -198,7 +198,7 @@ def test_backup_values_reach_the_job_and_config_map_without_a_pod_restart(tmp_pa
     defaults, configured = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
     assert defaults["StatefulSet", "keelfs-meta"] == configured["StatefulSet", "keelfs-meta"]
     (file := tmp_path / "values.json").write_text(configured["ConfigMap", "keelfs-backup"]["data"]["values.json"])
-    assert _read_backup_values(file) == Values([store, "s3://my-bucket"], "0123456789abcdef-2", 10**9)
+    assert _read_backup_values(file) == BackupValues([store, "s3://my-bucket"], "0123456789abcdef-2", 10**9)
     for chart_objects, expected_argument in (
         (defaults, "--backup-store=s3://my-bucket"),
         (configured, f"--backup-store={store}"),

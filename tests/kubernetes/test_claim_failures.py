@@ -10,7 +10,7 @@ import pytest
 
 from tests.kubernetes.claims import (
     copy_secret,
-    is_cut,
+    is_ready_to_use,
     new_class,
     path_of,
     quotas,
@@ -86,7 +86,7 @@ def test_claims_deleted_while_no_controller_runs_are_cleaned_up_later(release: R
     namespace.claim("data")
     volume = volume_of(namespace, "data")
     namespace.apply(snapshot("kept", "data"))
-    content = namespace.wait("volumesnapshot", "kept", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    content = namespace.wait("volumesnapshot", "kept", is_ready_to_use)["status"]["boundVolumeSnapshotContentName"]
     with no_controller(release):
         namespace.delete("pv", volume["metadata"]["name"], wait=False)  # deleting the volume first risks leaking its data
         namespace.delete("pvc", "data")

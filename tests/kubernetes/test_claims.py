@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, snapshots, volume_of
+from tests.kubernetes.claims import from_snapshot, is_ready_to_use, path_of, quotas, snapshot, snapshots, volume_of
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
@@ -21,7 +21,7 @@ def test_a_claim_can_be_expanded_snapshotted_restored_cloned_and_deleted(release
     assert size == str(3 << 20)
 
     namespace.apply(snapshot("before", "data"))
-    content = namespace.wait("volumesnapshot", "before", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    content = namespace.wait("volumesnapshot", "before", is_ready_to_use)["status"]["boundVolumeSnapshotContentName"]
     namespace.sh("writer", "echo new > /data/note; sync /data/note")
     namespace.claim("restored", "4Mi", dataSource=from_snapshot("before"))
     namespace.claim("cloned", "4Mi", dataSource={"kind": "PersistentVolumeClaim", "name": "data"})
@@ -51,7 +51,7 @@ def test_a_read_only_claim_outlives_its_volumesnapshot_and_source_claim(release:
     namespace.wait_ready("writer")
     namespace.sh("writer", "echo old > /data/note; echo unread > /data/other; sync /data/*")
     namespace.apply(snapshot("v1", "data"))
-    content = namespace.wait("volumesnapshot", "v1", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    content = namespace.wait("volumesnapshot", "v1", is_ready_to_use)["status"]["boundVolumeSnapshotContentName"]
     assert namespace.sh("writer", "echo new > /data/note; cat /data/.snapshots/*/note") == "old"
     namespace.claim("v1", accessModes=["ReadOnlyMany"], dataSource=from_snapshot("v1"))
     namespace.pod("early", "v1", node="node1")

@@ -46,8 +46,9 @@ def test_the_large_jobs_guide_works_and_an_import_survives_killed_parts(release:
         team.patch("secret", "bucket", {"data": {"KEELFS_UPLOAD_LIMIT": None}})
 
         def kill_slow_parts() -> bool:
-            """Kill each pod that has the upload limit, even if it started late with the old Secret. Returns whether the Job is
-            done.
+            """Kill each pod that has the upload limit, and return whether the Job is done.
+
+            This is repeated, because a pod may start late and still get the old Secret.
             """
             for pod in team.list("pod", "job-name=killed", "status.phase=Running"):
                 name = pod["metadata"]["name"]

@@ -109,7 +109,7 @@ def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
         others = f"127.0.0.1:{unreachable.getsockname()[1]}"
         (tmp_path / "objects").mkdir()
         first = partial(
-            membership.FirstPodOptions, values=backups.Values([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key"
+            membership.FirstPodOptions, values=backups.BackupValues([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key"
         )
         yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, first(not may_found))
 

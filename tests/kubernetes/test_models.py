@@ -153,11 +153,11 @@ def test_the_encryption_guide_works_with_mount_pods_sidecars_and_key_rotation(
 
     keys = [*(home / VOLUME_KEY).read_text().split(), *values(team.get("secret", "keelfs-token-data"))[VOLUME_KEY].split()]
     assert len(set(keys)) == 4  # two keys, each in base64 and in hex
-    public = _public(release)
-    assert not [key for key in keys if key in public]
+    exposed_text = _exposed_text(release)
+    assert not [key for key in keys if key in exposed_text]
 
 
-def _public(release: Release) -> str:
+def _exposed_text(release: Release) -> str:
     """Return the text that must contain no key: all pods and events, and the nodes' command lines, logs and state
     directories.
     """

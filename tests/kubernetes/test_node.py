@@ -67,7 +67,7 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
 
     mounts = [ClaimMount.of(release, namespace, "data", node) for node in ("node1", "node2")]
     [pod] = mounts[0].pods()
-    # Skips the large records.
+    # The size limit skips the takeover records, which are large.
     script = "grep CapEff /proc/self/status; ! grep -l PRIVATE $(find /state -type f -size -100k)"
     output = release.namespace.sh(pod["metadata"]["name"], script)
     assert output.split() == ["CapEff:", "0" * 16]

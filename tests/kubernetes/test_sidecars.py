@@ -58,7 +58,7 @@ def signal_containers(kubernetes, team, signal, *names):
     )
 
 
-def still_writes(team):
+def wait_for_next_write(team):
     size = team.sh("app", "stat -c %s /data/log", container="main")
     eventually(lambda: team.sh("app", "stat -c %s /data/log", container="main") != size, "another line")
 
@@ -138,11 +138,11 @@ def test_programs_only_pause_when_a_worker_or_sidecar_is_killed(kubernetes, team
     team.sh(
         "app", "for p in /proc/[0-9]*; do [ $p = /proc/1 -o $p = /proc/$$ ] || kill -9 ${p#/proc/}; done", container=FILE_SYSTEM
     )
-    still_writes(team)
+    wait_for_next_write(team)
     assert status_of(team.get("pod", "app"), FILE_SYSTEM)["restartCount"] == 0
     for name in (FILE_SYSTEM, MOUNTER, FILE_SYSTEM):
         signal_containers(kubernetes, team, "KILL", name)()
-        still_writes(team)
+        wait_for_next_write(team)
     pod = team.get("pod", "app")
     team.delete("pod", "app")
     assert not mounts_of(kubernetes, pod)
@@ -155,7 +155,7 @@ def test_a_lost_sidecar_mount_is_replaced_and_an_abandoned_one_is_removed(kubern
     team.sh("app", "echo kept >/data/file; sync /data/file /data", container="main")
     signal_containers(kubernetes, team, "KILL", FILE_SYSTEM, MOUNTER)()
     assert team.sh("app", "cat /data/file", container="main") == "kept"
-    signal_containers(kubernetes, team, "STOP", FILE_SYSTEM, MOUNTER)  # so they miss SIGTERM
+    signal_containers(kubernetes, team, "STOP", FILE_SYSTEM, MOUNTER)  # stopped processes do not handle SIGTERM
     pod = team.get("pod", "app")
     team.delete("pod", "app")
     assert not mounts_of(kubernetes, pod)
@@ -203,7 +203,7 @@ def test_a_deleted_claims_token_is_renewed_until_its_last_pod_is_gone(release, t
         first = token()
         team.delete("pvc", "data", wait=False)
         eventually(lambda: token().starts_s > first.expires_s + 5, "the end of the first token")
-        still_writes(team)
+        wait_for_next_write(team)
     finally:
         release.install()
     team.delete("pod", "app")

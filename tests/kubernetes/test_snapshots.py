@@ -8,7 +8,7 @@ import time
 import pytest
 
 from keelfs.csi.parameters import quantity
-from tests.kubernetes.claims import from_snapshot, is_cut, new_class, snapshot, snapshots, volume_of, wait_for_event
+from tests.kubernetes.claims import from_snapshot, is_ready_to_use, new_class, snapshot, snapshots, volume_of, wait_for_event
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -22,7 +22,9 @@ from tests.kubernetes.stand_ins.provisioner import SWEEP_S
 def outcome(namespace: Namespace, name: str) -> Json:
     """The status of a VolumeSnapshot, once it is ready or has an error."""
     return dict(
-        namespace.wait("volumesnapshot", name, lambda resource: is_cut(resource) or at(resource, "status", "error"))["status"]
+        namespace.wait("volumesnapshot", name, lambda resource: is_ready_to_use(resource) or at(resource, "status", "error"))[
+            "status"
+        ]
     )
 
 
@@ -58,7 +60,7 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     origin.pod("writer", "data", script="head -c 1048576 /dev/urandom > /data/file; sync /data/file")
     origin.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")
     origin.apply(snapshot("kept", "data"))
-    original_status = origin.wait("volumesnapshot", "kept", is_cut)["status"]
+    original_status = origin.wait("volumesnapshot", "kept", is_ready_to_use)["status"]
     first = original_status["boundVolumeSnapshotContentName"]
     handle = origin.patch("volumesnapshotcontent", first, {"spec": {"deletionPolicy": "Retain"}})["status"]["snapshotHandle"]
     origin.delete("namespace", origin.name)
@@ -68,7 +70,7 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     content = import_snapshot(namespace, "right", handle)
     assert not outcome(namespace, "wrong")["readyToUse"]
     namespace.delete("volumesnapshot", "wrong")
-    imported_status = namespace.wait("volumesnapshot", "right", is_cut)["status"]
+    imported_status = namespace.wait("volumesnapshot", "right", is_ready_to_use)["status"]
     assert (imported_status["restoreSize"], imported_status["creationTime"]) == ("1Gi", original_status["creationTime"])
     namespace.claim("restored", imported_status["restoreSize"], dataSource=from_snapshot("right"))
     volume_of(namespace, "restored")
@@ -87,7 +89,7 @@ def test_a_claim_of_the_restore_size_works_and_a_smaller_one_is_refused(release:
     namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")
     began_s = int(time.time())
     namespace.apply(snapshot("kept", "data"))
-    status = namespace.wait("volumesnapshot", "kept", is_cut)["status"]
+    status = namespace.wait("volumesnapshot", "kept", is_ready_to_use)["status"]
     assert began_s <= datetime.datetime.fromisoformat(status["creationTime"]).timestamp() <= time.time()
     namespace.claim("restored", status["restoreSize"], dataSource=from_snapshot("kept"))
     namespace.pod("next", "restored")
@@ -112,7 +114,7 @@ def test_a_failed_restore_does_not_block_deletion_if_snapshots_were_enabled_late
     volume_of(namespace, "data")  # so the provisioner has started without the CRDs
     release.install(small)
     namespace.apply(snapshot("kept", "data"))
-    namespace.wait("volumesnapshot", "kept", is_cut)
+    namespace.wait("volumesnapshot", "kept", is_ready_to_use)
     namespace.claim("refused", dataSource=from_snapshot("kept"), **new_class(namespace, {"volume": "other"}))
     wait_for_event(namespace, "refused", "a clone cannot leave it")
     assert "as-source-protection" in str(namespace.get("volumesnapshot", "kept")["metadata"]["finalizers"])

@@ -25,12 +25,12 @@ from tests.kubernetes.stand_ins.objects import secret_in
 
 def arguments(manifests: str) -> dict[str, list[str]]:
     """Return the arguments of the driver's containers, by container name."""
-    pods = [
+    workloads = [
         manifest for manifest in yaml.safe_load_all(manifests) if manifest and manifest["kind"] in ("Deployment", "DaemonSet")
     ]
     return {
         container["name"]: container.get("args", [])
-        for manifest in pods
+        for manifest in workloads
         for container in manifest["spec"]["template"]["spec"]["containers"]
     }
 
@@ -46,7 +46,7 @@ def test_each_csi_sidecar_accepts_the_flags_from_the_chart() -> None:
 
 
 def test_the_controller_requests_at_least_as_much_cpu_as_a_metadata_pod() -> None:
-    """Regression: with a fifth of that request, the provisioner lost its lease during a burst of claims on a busy node."""
+    """Regression: with a fifth of a metadata pod's CPU request, the provisioner lost its lease during a burst of claims."""
     millicores = {
         manifest["metadata"]["name"]: sum(
             quantity(container["resources"]["requests"]["cpu"], 1000)

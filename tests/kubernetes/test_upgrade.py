@@ -10,7 +10,7 @@ import pytest
 
 from tests.kit.real.debian import run
 from tests.kit.real.releases import CHART, ROOT, releases
-from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
+from tests.kubernetes.claims import from_snapshot, is_ready_to_use, path_of, quotas, snapshot, volume_of
 from tests.kubernetes.harness import containers, snapshots
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_KEYS
@@ -87,7 +87,7 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
     mount.serving(image=image_of(old))
     work.sh("writer", "echo old >/data/note; sync /data/note")
     work.apply(snapshot("before", "kept"))
-    work.wait("volumesnapshot", "before", is_cut)
+    work.wait("volumesnapshot", "before", is_ready_to_use)
 
     helm(own_kubernetes, "upgrade", new)
 

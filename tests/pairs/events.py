@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from keelfs.admin.backup.source import in_store
+from keelfs.admin.backup.source import open_store_archive
 from keelfs.metaserver.backup import audit
 from tests.kit.real import failing_apply
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
@@ -141,7 +141,7 @@ def gap_in_the_backups(stage: Stage) -> list[Path]:
     """The store loses a segment of the log, and the leader repairs that. Not in EVENTS, because it waits for an audit."""
     name = f"repaired{next(_NUMBERS)}"
     _exempt_open_files(stage)
-    with stage.cluster.admin() as client, in_store(client.backup_settings().store, "", None) as backups:
+    with stage.cluster.admin() as client, open_store_archive(client.backup_settings().store, "", None) as backups:
         client.flush_backups(whole_log=True)
         lost = backups.archive.segments(1)[-1]
         backups.archive.store.delete([lost.stored.key])
@@ -170,7 +170,7 @@ def restored_cluster(stage: Stage) -> list[Path]:
         for group in client.each_group().values():
             group.flush_backups()
     cluster.lose()
-    with in_store(store, "", None) as backups, replaced_writers(backups.archive, range(1, cluster.groups + 1)):
+    with open_store_archive(store, "", None) as backups, replaced_writers(backups.archive, range(1, cluster.groups + 1)):
         with _owned_by_service_user(cluster.data()):
             stage.run("backup", "restore", store, "--data", cluster.data())
         cluster.server.start()

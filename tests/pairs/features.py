@@ -34,7 +34,7 @@ from tests.kit.real import bursts
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.grpc_os import GrpcOs
-from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
+from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, TESTED_FLAGS, get_flags, set_flags
 from tests.kit.real.namespaces import HAS_ID_MAPS, contained, running_pod
 from tests.kit.real.spills import spill
 from tests.kit.real.user_commands import keelfs_as
@@ -173,7 +173,7 @@ def directory_quota(place: Place) -> Check:
     place.stage.run("quota", "set", place.here, "--bytes", LIMIT)
 
     def check(place: Place) -> None:
-        refuses_to_grow(place, place.here / "too large")
+        assert_quota_refuses_growth(place, place.here / "too large")
         (place.here / "too large").unlink()
 
     return check
@@ -186,7 +186,7 @@ def user_quota(place: Place) -> Check:
 
     def check(place: Place) -> None:
         assert (place.there / "file").stat().st_uid == uid
-        refuses_to_grow(place, place.file)
+        assert_quota_refuses_growth(place, place.file)
 
     return check
 
@@ -270,7 +270,7 @@ def rmr(place: Place) -> Check:
     return no_further_check
 
 
-def rmr_for_good(place: Place) -> Check:
+def permanent_rmr(place: Place) -> Check:
     """Permanently remove a tree that contains a hard link to `file`."""
     (place.here / "tree" / "deep").mkdir(parents=True)
     (place.here / "tree" / "deep" / "new").write_bytes(b"x" * 5000)
@@ -331,10 +331,10 @@ def inode_flags(place: Place) -> Check:
         set_flags(place.here / name, flag)
 
     def check(place: Place) -> None:
-        assert get_flags(place.there / "file") & OURS == NODUMP | NOATIME
+        assert get_flags(place.there / "file") & TESTED_FLAGS == NODUMP | NOATIME
         for name, flag in FLAGGED.items():
             path = place.there / name
-            assert get_flags(path) & OURS == flag
+            assert get_flags(path) & TESTED_FLAGS == flag
             with pytest.raises(PermissionError):
                 path.write_bytes(b"other")
             with pytest.raises(PermissionError):
@@ -568,7 +568,7 @@ def shared_range(place: Place) -> Check:
 
 
 def in_place(place: Place) -> Check:
-    """A part of the file, and all of another one, are in an object that was imported in place."""
+    """Share data of an object that was imported in place: a range of it with `file`, and all of it with a new file."""
     contents = place.stage.imported.read_bytes()
     with (
         place.stage.imported.open("rb") as source,
@@ -720,8 +720,10 @@ def python_api(place: Place) -> Check:
 
 
 def grpc_calls(place: Place) -> Check:
-    """A gRPC client sees what the mounts do, and they see what it does. Each check first retries the previous check's rename,
-    whose request ID must have outlasted whatever happened in between."""
+    """A gRPC client sees the mounts' changes, and they see its changes.
+
+    Each check first retries the previous check's rename, whose receipt must have survived any event in between.
+    """
     (place.here / "grpc").mkdir()
     (place.here / "grpc" / "first").touch()
     folder, name, renames = f"{place.stage.directory}/{place.name}/grpc", "first", []
@@ -763,7 +765,7 @@ def s3_gateway(place: Place) -> Check:
 
 
 def kept_protection(place: Place) -> Check:
-    """A private prefix outlives its last object, and what is cloned or copied out of it stays private."""
+    """A private S3 prefix keeps its mode when its last object is deleted, and clones and copies of its objects stay private."""
     s3_request, key, numbers = place.stage.gateway.raw, f"/{place.name}/private/object", itertools.count()
     assert s3_request("PUT", key, b"secret")[0] == 200
     (place.here / "private").chmod(0o700)
@@ -832,7 +834,7 @@ def no_further_check(place: Place) -> None:
     """Do nothing. This is the check of features that verify themselves at once, or need only `Place.check`."""
 
 
-def refuses_to_grow(place: Place, path: Path) -> None:
+def assert_quota_refuses_growth(place: Place, path: Path) -> None:
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         with pytest.raises(OSError, match="quota") as refused:
@@ -877,7 +879,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     # The next features prevent directory leases: the quotas permanently, and the others for 20 s.
     restore,
     rmr,
-    rmr_for_good,
+    permanent_rmr,
     directory_quota,
     user_quota,
     s3_gateway,  # the features from here on need no lease

@@ -200,6 +200,7 @@ class Place:
 
     @property
     def here(self) -> Path:
+        """The directory on the first mount."""
         return self.stage.tops[0] / self.name
 
     @property

@@ -27,7 +27,7 @@ CASES: dict[str, tuple[dict[str, Any], Event]] = {
 
 @pytest.mark.parametrize(("options", "event"), CASES.values(), ids=CASES)
 def test_mapped_files_follow_changes_after_an_event(home: Path, options: dict[str, Any], event: Event) -> None:
-    """A mapping sends no request while it has its page, so only a watch that the attach has set up can keep it current."""
+    """Reading a cached page of a mapping sends no request, so it stays current only if the new stream restores the watch."""
     with Stage(home, **options) as stage:
         stage.start()
         place, mappings = stage.place("mapped"), {}

@@ -237,7 +237,8 @@ def run_event_during_runs(stage: Stage, event: Event, name: str) -> None:
     ("options", "events"),
     [
         pytest.param({}, EVENTS[:7], id="plain-first"),
-        pytest.param({}, [event for event in EVENTS[7:] if event is not quarantine], id="plain-rest"),  # it refuses changes
+        # A quarantine refuses changes.
+        pytest.param({}, [event for event in EVENTS[7:] if event is not quarantine], id="plain-rest"),
         pytest.param({"directory": "team", "takeover": True}, [killed_worker, killed_server] * 2, id="token"),
         pytest.param({"takeover": True, "raft_groups": 2}, [another_raft_group, killed_worker] * 2, id="groups"),
         pytest.param({"directory": "team", "proxied": True}, [killed_proxy, failover], id="proxies"),

@@ -81,7 +81,7 @@ def suite(tmp_path: Path) -> Callable[..., subprocess.Popen[str]]:
     return start
 
 
-def test_a_failure_fails_the_run(suite: Callable[..., subprocess.Popen[str]]) -> None:
+def test_a_failing_test_makes_the_suite_exit_with_1(suite: Callable[..., subprocess.Popen[str]]) -> None:
     process = suite(GOOD, BAD, BROKEN)
     output, _ = process.communicate(timeout=120)
     assert process.returncode == 1
@@ -177,5 +177,5 @@ def test_the_scheduling_groups_list_only_existing_test_paths() -> None:
 
 def test_mostly_idle_test_files_are_interleaved_with_cpu_bound_files() -> None:
     first, last = groups.WAITING[0], groups.WAITING[-1]
-    places = groups.places_of(["a", "b", f"{last}c", f"{first}d"])
+    places = groups.start_positions(["a", "b", f"{last}c", f"{first}d"])
     assert sorted(places, key=places.__getitem__) == ["a", f"{first}d", f"{last}c", "b"]

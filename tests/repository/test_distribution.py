@@ -51,7 +51,7 @@ def test_the_wheel_has_one_package_with_all_its_files(installed: Path) -> None:
     assert files_below(installed / "keelfs") == files_below(ROOT / "keelfs")
 
 
-def test_a_project_may_have_modules_with_the_names_of_our_folders(installed: Path, tmp_path: Path) -> None:
+def test_user_modules_named_like_our_top_level_folders_do_not_shadow_them(installed: Path, tmp_path: Path) -> None:
     for name in ("fuseclient", "metaserver", "protos", "raft"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit(f'KeelFS has imported {__file__}')")
     program = (

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from keelfs.admin.backup.rehearsal import Rehearsed
+from keelfs.admin.backup.rehearsal import RehearsalReport
 from keelfs.admin.fsck.quota_check import QuotaRecount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.protection import VolumeProtection
-from keelfs.admin.volume.cloning import Cloned
+from keelfs.admin.volume.cloning import CloneResult
 from keelfs.admin.volume.compaction import CompactionReport
 from keelfs.base.console import fields_of
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
@@ -127,7 +127,7 @@ def test_server_status_json_matches_the_reference() -> None:
 
 def test_cluster_status_and_verify_json_match_the_reference() -> None:
     cluster = FakeCluster.of("n1")
-    view = cluster_view.look([admin_of("n1")], cluster.connect)
+    view = cluster_view.query_group([admin_of("n1")], cluster.connect)
     facts = status.describe(view, judge(view), admin_pb2.StatusReply())
     assert sorted(documented("### keelfs status --json")) == sorted(facts)
     assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
@@ -138,7 +138,7 @@ def test_cluster_status_and_verify_json_match_the_reference() -> None:
 
 def test_backup_json_matches_the_reference() -> None:
     assert documented("### keelfs backup list --json") == list(backup.describe(admin_pb2.Backup()))
-    assert sorted(documented("### keelfs backup verify --json")) == sorted(asdict(Rehearsed(1)))
+    assert sorted(documented("### keelfs backup verify --json")) == sorted(asdict(RehearsalReport(1)))
     row = next(row for row in tables(section("### keelfs status --json"))[0] if codes(row[0]) == ["backups"])
     assert sorted(codes(row[1])) == sorted(field.name for field in fields(VolumeProtection))
     rows = {codes(row[0])[0]: row[1] for row in tables(section("#### server"))[0]}
@@ -154,7 +154,7 @@ def test_certificate_json_matches_the_reference(tmp_path: Path, capsys: pytest.C
 
 
 def test_all_files_of_a_data_directory_are_documented(tmp_path: Path) -> None:
-    node_directory.found(tmp_path, node_settings.complete(name="n1", listen="127.0.0.1:1"))
+    node_directory.found_new_cluster(tmp_path, node_settings.complete(name="n1", listen="127.0.0.1:1"))
     documented_names = {name.split("/")[0] for name in documented("## Data directory")}
     assert {path.name for path in tmp_path.iterdir()} <= documented_names
     text = section("## Data directory")
@@ -170,7 +170,7 @@ def test_client_profile_and_log_json_match_the_reference() -> None:
 
 
 def test_clone_json_matches_the_reference() -> None:
-    facts = clone.describe("a", "b", Cloned(7, 1), 0.5)
+    facts = clone.describe("a", "b", CloneResult(7, 1), 0.5)
     assert sorted(documented("### keelfs file clone --json")) == sorted(facts)
 
 

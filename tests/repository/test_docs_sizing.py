@@ -40,7 +40,7 @@ def test_the_sizing_table_follows_the_documented_formulas() -> None:
         )
 
 
-def test_the_disks_leave_room_for_a_rehearsal() -> None:
+def test_the_recommended_disks_have_room_for_a_restore_rehearsal() -> None:
     for _, state, _, _, disk in ROWS:
         assert disk - state - stated("N GiB for the log") > SPACE_FACTOR * state + 1
 

@@ -131,7 +131,7 @@ def test_the_copy_button_copies_commands_without_their_output() -> None:
     assert 'data-copy="cat &lt;&lt;END\nin\nEND\nls"' in html_of("$ cat <<END\nin\nEND\n# out\n$ ls\nfile")
 
 
-def test_every_example_has_a_test_and_shows_no_pattern() -> None:
+def test_every_docs_example_uses_a_code_fence_that_a_test_runs() -> None:
     assert len(pages_with("```console")) >= 30
     places = "hosts|kubernetes|slurm_(admin|all|alice|bob|carol)"
     assert lines_with(rf"# -> |^ +```console|^```sh \w|^```console (?!({places})$)", "*.md") == []

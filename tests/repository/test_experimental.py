@@ -20,7 +20,7 @@ def test_exactly_the_listed_commands_and_options_say_experimental() -> None:
     assert marked == set(re.findall(r"`(keelfs .*?)`", SECTION))
 
 
-def test_the_page_of_each_feature_says_experimental() -> None:
+def test_the_docs_page_of_each_experimental_feature_says_so() -> None:
     pages = re.findall(r"\]\((.*?\.md)", SECTION)
     assert pages
     for page in pages:

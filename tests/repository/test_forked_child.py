@@ -10,7 +10,7 @@ import pytest
 from tests.kit.forks import Fork
 
 
-def test_a_child_has_one_thread_although_a_grpc_channel_is_open() -> None:
+def test_a_forked_child_has_one_thread_although_a_grpc_channel_is_open() -> None:
     """With more threads, unshare(2) refuses a new user namespace."""
     with grpc.insecure_channel("127.0.0.1:1"):
         assert Fork(lambda: len(os.listdir("/proc/self/task"))).result() == 1

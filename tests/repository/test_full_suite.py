@@ -76,7 +76,7 @@ def test_a_rerun_repeats_failed_and_skipped_tests_with_the_same_seed(tmp_path: P
     assert "nothing to rerun" in third.stdout
 
 
-def test_each_group_is_in_exactly_one_part() -> None:
+def test_each_test_group_is_in_exactly_one_part_of_the_suite() -> None:
     groups = [f"unit/test_{number}.py" for number in range(100)]
     parts = [list(filter(Part.parse(f"{number}/4").has, groups)) for number in range(1, 5)]
     assert all(parts)
@@ -96,7 +96,7 @@ def test_a_budget_yields_regressions_and_then_new_seeds_until_the_time_is_up(sec
     assert list(Budget(seconds, 100, clock=itertools.count().__next__).seeds(7)) == seeds
 
 
-def test_the_rotating_cases_of_a_function_are_in_one_part() -> None:
+def test_the_rotating_cases_of_a_test_are_in_the_same_part_of_the_suite() -> None:
     marks = {"rotating": pytest.mark.rotating(2)}
     cases = [
         SimpleNamespace(nodeid=f"tests/pairs/test_stages.py::{name}", name=name, get_closest_marker=marks.get)

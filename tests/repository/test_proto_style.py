@@ -53,7 +53,7 @@ def problems(text: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_fields_are_commented_and_numbered_in_order(path: Path) -> None:
+def test_proto_fields_are_commented_and_numbered_in_order(path: Path) -> None:
     assert list(problems(path.read_text())) == []
 
 

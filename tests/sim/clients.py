@@ -27,7 +27,7 @@ PADDINGS = (0, 0, 0, 0, 0, 0, 20, 150, 900, 2500)
 
 
 class Client:
-    def __init__(self, cluster: Cluster, number: int, pause_s: float, gives_up_s: float) -> None:
+    def __init__(self, cluster: Cluster, number: int, pause_s: float, timeout_s: float) -> None:
         self.cluster = cluster
         self.world = cluster.world
         self.name = f"c{number}"
@@ -36,7 +36,7 @@ class Client:
         self.stopped = False
         self._number = number
         self._pause_s = pause_s
-        self._gives_up_s = gives_up_s
+        self._timeout_s = timeout_s
         self._sessions = 0
         self._seq = 0
         self._target: str | None = None
@@ -73,7 +73,7 @@ class Client:
         if op.kind != "read":
             self._seq += 1
             command = Command(self._session, self._seq, op, self.rng.choice(PADDINGS))
-        _PendingCall(self, call, command, self.world.now + self._gives_up_s).send()
+        _PendingCall(self, call, command, self.world.now + self._timeout_s).send()
         return call
 
     def finish_call(self, call: Call, command: Command | None, answer: Answer | None) -> None:

@@ -11,7 +11,7 @@ from tests.sim.clients import Admin, Client
 from tests.sim.history import Call
 from tests.sim.kv import Command, Op
 from tests.sim.laws import Laws
-from tests.sim.network import CALM, Network
+from tests.sim.network import RELIABLE, Network
 from tests.sim.process import Process
 from tests.sim.seat import Seat
 from tests.sim.setting import Answer, Attempt, Setting, Tuning
@@ -40,7 +40,7 @@ class Cluster:
         self.client_loss = 0.0
         self.has_lost_disk = False
         self.clients: list[Client] = []
-        self.asked: list[Call] = []  # calls made through `ask`, which are in no client's history
+        self.direct_calls: list[Call] = []  # calls made through `ask`, which are in no client's history
         self.admin = Admin(self)
         names = [f"n{i + 1}" for i in range(voters + spares)]
         self.seats = {name: Seat(self.setting, name) for name in names}
@@ -60,8 +60,8 @@ class Cluster:
         for seat in self.seats.values():
             seat.start()
 
-    def add_client(self, pause_s: float = 1e9, gives_up_s: float = 30.0) -> Client:
-        client = Client(self, len(self.clients) + 1, pause_s, gives_up_s)
+    def add_client(self, pause_s: float = 1e9, timeout_s: float = 30.0) -> Client:
+        client = Client(self, len(self.clients) + 1, pause_s, timeout_s)
         self.clients.append(client)
         return client
 
@@ -120,7 +120,7 @@ class Cluster:
         """Send `op` to one node, without retries. Return a list to which the answer will be appended."""
         answers: list[Answer] = []
         call = Call(f"to {name}", op, self.world.now)
-        self.asked.append(call)
+        self.direct_calls.append(call)
 
         def reply(answer: Answer) -> None:
             answers.append(answer)
@@ -143,7 +143,7 @@ class Cluster:
     def heal(self) -> None:
         """Remove all faults, resume paused nodes, and restart stopped nodes unless they have refused to start."""
         self.network.heal()
-        self.network.weather = CALM
+        self.network.conditions = RELIABLE
         self.client_loss = 0.0
         for seat in self.seats.values():
             seat.disk.full = False
@@ -168,7 +168,7 @@ class Cluster:
         dumps = {process.machine.dump() for process in self._members_running()}
         if len(dumps) != 1:
             raise Violation("state-machine safety: the states differ although their digests do not")
-        history.check([*self.asked, *(call for client in self.clients for call in client.history)])
+        history.check([*self.direct_calls, *(call for client in self.clients for call in client.history)])
 
     def _members_running(self) -> list[Process]:
         members = self.members()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from keelfs.raft import membership as members
 from tests.kit.servers.faulty_disk import Fault
 from tests.sim.cluster import Cluster
-from tests.sim.network import Weather
+from tests.sim.network import NetworkConditions
 from tests.sim.seat import Seat
 from tests.sim.setting import Answer
 
@@ -48,15 +48,15 @@ def plan(rng: random.Random, until: float, only: Sequence[str] = ()) -> list[Pla
     return sorted(faults, key=lambda fault: fault.at)
 
 
-def weather(rng: random.Random) -> Weather:
+def network_conditions(rng: random.Random) -> NetworkConditions:
     """Draw the message delays and failure rates for a whole run."""
     if rng.random() < 0.3:
-        return Weather()
-    return Weather(
+        return NetworkConditions()
+    return NetworkConditions(
         delay_s=(0.0002, rng.choice((0.002, 0.01, 0.06))),
         slow=rng.choice((0.0, 0.01, 0.05)),
         refuse=rng.choice((0.0, 0.0, 0.01, 0.05)),
-        doubled=rng.choice((0.0, 0.02, 0.1)),
+        duplicate=rng.choice((0.0, 0.02, 0.1)),
         breaks=rng.choice((0.0, 0.0, 0.002, 0.01)),
     )
 
@@ -289,7 +289,7 @@ def _transfer(cluster: Cluster, rng: random.Random, seconds: float) -> None:
 def _image(cluster: Cluster, rng: random.Random, seconds: float) -> None:
     for process in cluster.running():
         process.checkpoint_now()
-        process.want()
+        process.start_creating()
 
 
 FAULTS: dict[str, Callable[[Cluster, random.Random, float], None]] = {

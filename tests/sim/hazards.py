@@ -36,7 +36,7 @@ def write_until_trimmed(cluster: Cluster, beyond: int) -> None:
     raise AssertionError("the log is never trimmed")
 
 
-def ghosts(cluster: Cluster) -> list[list[Answer]]:
+def deposed_leader_gets_image(cluster: Cluster) -> list[list[Answer]]:
     """Send three writes to an isolated leader, then let it catch up from its successor's state image.
 
     Returns the list of answers for each of these writes, which were never committed.

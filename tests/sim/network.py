@@ -26,34 +26,34 @@ RECONNECT_S = (0.02, 0.4)
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class NetworkConditions:
     """The random delays and failures of messages. Fields that end in `_s` are seconds, the others probabilities per message."""
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
     slow: float = 0.0  # the message takes up to `slow_s` longer, and delays all later messages
     slow_s: float = 0.4
     refuse: float = 0.0  # `send` returns False, as if its queue were full
-    doubled: float = 0.0
+    duplicate: float = 0.0
     breaks: float = 0.0  # the connection breaks
 
 
-CALM = Weather()
+RELIABLE = NetworkConditions()
 
 
 @dataclass(slots=True, eq=False)
 class Connection:
     ends: dict[str, Process]
-    made_at: float
+    last_ping_at: float
     up: bool = True
     dead_sender: str = ""  # the name of a process that has died; the messages that it had sent still arrive
-    clear_at: dict[str, float] = field(default_factory=dict)  # by sender: when its last message arrives
+    last_arrival_at: dict[str, float] = field(default_factory=dict)  # by sender: when its last message arrives
     last_contact_at: dict[str, float] = field(default_factory=dict)  # by receiver
 
 
 @dataclass
 class Network:
     world: World
-    weather: Weather = CALM
+    conditions: NetworkConditions = RELIABLE
     cut: set[tuple[str, str]] = field(default_factory=set)  # (sender, receiver)
     watch: Callable[[str, str, Message], bool] = field(default=lambda *_: True)  # sees every message; False drops it
     running: dict[str, Process] = field(default_factory=dict)
@@ -89,7 +89,7 @@ class Network:
         connection.up = False
         connection.dead_sender = dead
         self.world.trace(f"net: {a} and {b} are disconnected")
-        wait = max(connection.clear_at.get(dead, 0.0) - self.world.now, 0.0)
+        wait = max(connection.last_arrival_at.get(dead, 0.0) - self.world.now, 0.0)
         for end, other in ((a, b), (b, a)):
             process = connection.ends[end]
             if process.alive:
@@ -115,22 +115,22 @@ class Network:
         connection = self._connections.get(_pair(sender.name, name))
         if connection is None or connection.ends[sender.name] is not sender:
             return False
-        rng, weather, world = self._rng, self.weather, self.world
-        if weather.refuse and rng.random() < weather.refuse:
+        rng, conditions, world = self._rng, self.conditions, self.world
+        if conditions.refuse and rng.random() < conditions.refuse:
             return False
         if not self.watch(sender.name, name, message) or (sender.name, name) in self.cut:
             return True
-        low, high = weather.delay_s
+        low, high = conditions.delay_s
         delay = low + (high - low) * rng.random()
-        if weather.slow and rng.random() < weather.slow:
-            delay += rng.random() * weather.slow_s
-        at = max(world.now + delay, connection.clear_at.get(sender.name, 0.0))
-        connection.clear_at[sender.name] = at
+        if conditions.slow and rng.random() < conditions.slow:
+            delay += rng.random() * conditions.slow_s
+        at = max(world.now + delay, connection.last_arrival_at.get(sender.name, 0.0))
+        connection.last_arrival_at[sender.name] = at
         world.after(at - world.now, lambda: self._arrive(connection, sender, name, message))
-        if weather.doubled and rng.random() < weather.doubled:
+        if conditions.duplicate and rng.random() < conditions.duplicate:
             receiver = connection.ends[name]
             world.after(delay + rng.random() ** 3 * 5.0, lambda: self._arrive_again(sender, receiver, message))
-        if weather.breaks and rng.random() < weather.breaks:
+        if conditions.breaks and rng.random() < conditions.breaks:
             world.after(delay * rng.random(), lambda: self._break_if_same(connection, sender.name, name))
         return True
 
@@ -181,8 +181,8 @@ class Network:
             elif not first.still_admits(second) or not second.still_admits(first):
                 self.break_connection(a, b)
             elif not is_cut and not first.paused and not second.paused:
-                connection.made_at = now  # pings come through
-            elif now - connection.made_at > KEEPALIVE_S:
+                connection.last_ping_at = now  # pings come through
+            elif now - connection.last_ping_at > KEEPALIVE_S:
                 self.break_connection(a, b)
         self.world.after(self._rng.uniform(*RECONNECT_S), self._maintain_connections)
 

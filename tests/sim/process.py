@@ -19,7 +19,7 @@ from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.record import DATA
-from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, reported_disk
+from keelfs.raft.peer.peer_admission import HandshakeContext, is_admissible, judge, reported_disk
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_wire import Hello
 from tests.kit.servers.faulty_disk import InlineHousekeeper, PowerLoss
@@ -127,7 +127,7 @@ class Process:
             for job in jobs:
                 job()
             self._plan_tick(self.node.tick())
-            self.node.examine(lambda: self.world.now)
+            self.node.check_fitness(lambda: self.world.now)
             self.node.flush()
             self._plan_tick(max(self.node.flush_in(), 0.001))
         except PowerLoss:
@@ -176,17 +176,17 @@ class Process:
             raft_log.last_term,
             raft_log.membership.index,
         )
-        here = Circumstances(CLUSTER_ID, self.name, self.node.acquaintances, other.name, other.name)
+        here = HandshakeContext(CLUSTER_ID, self.name, self.node.known_members, other.name, other.name)
         refusal = judge(hello, here, self.book)
         if refusal is not None:
             self.world.trace(f"{self.name}: refuses {other.name}: {refusal.reason}")
             other.seat.refusal = refusal.reason
             return False
-        self.book.met(other.name, reported_disk(hello))
+        self.book.record_start(other.name, reported_disk(hello))
         return True
 
     def still_admits(self, other: Process) -> bool:
-        return belongs(other.name, other.incarnation, other.raft_log.membership.index, self.node.acquaintances)
+        return is_admissible(other.name, other.incarnation, other.raft_log.membership.index, self.node.known_members)
 
     def on_connected(self, name: str) -> None:
         self.post(lambda: self.node.connected(name))
@@ -322,7 +322,7 @@ class Process:
     def newest(self) -> ImageMeta | None:
         return None if self.seat.image is None else self.seat.image[0]
 
-    def want(self) -> None:
+    def start_creating(self) -> None:
         if not self._capturing:
             self._capturing = True
             self.world.after(self.rng.random() * self.setting.tuning.background_s, lambda: self.post(self._capture))

@@ -46,7 +46,7 @@ def run_seed(seed: int, *, verbose: bool = False, only: Sequence[str] = (), **cl
     cluster = Cluster(world, voters, 2 if voters == 1 else rng.choice((0, 0, 1, 2)), **classes)
     duration = rng.uniform(3.0, 9.0)
     outcome.faults = faults.plan(rng, duration, only)
-    cluster.network.weather = faults.weather(rng)
+    cluster.network.conditions = faults.network_conditions(rng)
     cluster.client_loss = rng.choice((0.0, 0.02, 0.1))
     pause_s = rng.choice((0.05, 0.1, 0.3))
     for fault in outcome.faults:

@@ -71,7 +71,7 @@ Change = Callable[["Membership"], "Membership"]
 
 
 class Attempt:
-    """One request to one node, which gets it as its token. It is answered once, or never if the process dies first."""
+    """One request to one node, for which this object is the token. It is answered once, or never if the process dies."""
 
     __slots__ = ("answered", "command", "op", "reply")
 

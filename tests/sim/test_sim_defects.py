@@ -20,7 +20,7 @@ from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.hard_state import HardState
 from keelfs.raft.log.raft_log import RaftLog
-from tests.sim.hazards import figure_8, ghosts, started
+from tests.sim.hazards import deposed_leader_gets_image, figure_8, started
 from tests.sim.kv import Machine, Op
 from tests.sim.run import run_seed
 from tests.sim.world import Violation
@@ -88,12 +88,12 @@ class AnswersBeforeItSyncs(RaftNode):
         return super().sync()
 
 
-class CountsOldAnswers(RaftNode):
+class CountsRepliesOfOldTerms(RaftNode):
     def receive(self, sender: str, message: Message) -> None:
         super().receive(sender, replace(message, term=self.term) if isinstance(message, AppendReply) else message)
 
 
-class CutsWhatMatches(RaftNode):
+class TruncatesMatchingEntries(RaftNode):
     def _append_from_leader(self, message: Append) -> int | None:
         raft_log, prev = self.raft_log, message.prev_index
         if message.entries and raft_log.base_index <= prev < raft_log.last_index:
@@ -108,12 +108,12 @@ class CommitsOnImagePieces(RaftNode):
         super().receive(sender, message)
 
 
-class ReadsWithoutAsking(RaftNode):
+class ReadsWithoutQuorum(RaftNode):
     def read(self, token: object) -> None:
         self.events.read_ready(token, self.commit_index)
 
 
-class ChangesWithoutWaiting(RaftNode):
+class OverlapsMembershipChanges(RaftNode):
     def _require_settled(self) -> None:
         pass
 
@@ -129,8 +129,8 @@ MUTANTS: dict[str, tuple[dict[str, Any], Sequence[str]]] = {
     "votes twice": ({"raft_log_class": ChangesVotes, "node_class": VotesTwice}, ("the leader is cut off", "a partition")),
     "votes for any log": ({"node_class": VotesForAnyLog}, ("the leader is cut off", "a partition", "a process is stopped")),
     "answers before it syncs": ({"node_class": AnswersBeforeItSyncs}, ("power is lost during a write",)),
-    "cuts what matches": ({"node_class": CutsWhatMatches}, ()),
-    "reads without asking": ({"node_class": ReadsWithoutAsking}, ()),
+    "cuts what matches": ({"node_class": TruncatesMatchingEntries}, ()),
+    "reads without asking": ({"node_class": ReadsWithoutQuorum}, ()),
     "forgets sessions": ({"machine_class": ForgetsSessions}, ()),
 }
 
@@ -153,7 +153,7 @@ def test_a_scenario_catches_committing_old_terms_by_counting_replicas() -> None:
 
 
 def test_a_scenario_catches_counting_append_replies_from_old_terms() -> None:
-    cluster = started(3, node_class=CountsOldAnswers)
+    cluster = started(3, node_class=CountsRepliesOfOldTerms)
     n1 = cluster.process("n1")
     late: list[AppendReply] = []
 
@@ -188,12 +188,12 @@ def test_a_scenario_catches_counting_append_replies_from_old_terms() -> None:
 
 def test_a_scenario_catches_advancing_the_commit_index_on_image_pieces() -> None:
     with pytest.raises(Violation, match=r"durability|state-machine safety"):
-        ghosts(started(node_class=CommitsOnImagePieces))
+        deposed_leader_gets_image(started(node_class=CommitsOnImagePieces))
 
 
 def test_a_scenario_catches_overlapping_membership_changes() -> None:
     """The partitioned n1 and n2 remove the other three nodes one by one, and so become a majority of the remaining members."""
-    cluster = started(5, node_class=ChangesWithoutWaiting)
+    cluster = started(5, node_class=OverlapsMembershipChanges)
     cluster.network.partition(["n1", "n2"], ["n3", "n4", "n5"])
     for name in ("n3", "n4", "n5"):
         cluster.admin.change(lambda membership, name=name: members.remove(membership, name), force=True)  # type: ignore[misc]

@@ -17,7 +17,7 @@ def elections_with(cluster: Cluster, wait: Wait, waits_s: tuple[float, ...]) -> 
     term = cluster.wait_for_leader().node.term
     for _ in range(40):
         for process, seconds in zip(cluster.running(), waits_s, strict=True):
-            process.node.examination.waits.record(wait, seconds)
+            process.node.fitness.waits.record(wait, seconds)
         cluster.world.run_until(cluster.world.now + 0.5)
     return cluster.wait_for_leader().node.term - term
 

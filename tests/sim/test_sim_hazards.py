@@ -17,7 +17,7 @@ from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError
 from tests.kit.servers.faulty_disk import Fault
 from tests.sim.cluster import Cluster
-from tests.sim.hazards import ADD, figure_8, ghosts, started, write_until_trimmed
+from tests.sim.hazards import ADD, deposed_leader_gets_image, figure_8, started, write_until_trimmed
 from tests.sim.kv import Op
 from tests.sim.setting import DIRECTORY, Answer
 from tests.sim.world import Violation
@@ -279,7 +279,8 @@ def test_e10_an_old_image_of_a_disk_is_refused() -> None:
 def test_e13_a_write_retried_at_a_new_leader_takes_effect_once() -> None:
     """The leader is isolated after accepting a write but before answering it. The client retries with the same seq."""
     cluster = started()
-    cluster.network.watch = lambda sender, receiver, message: receiver != "n1"  # n1 gets no acknowledgment, however fast
+    # n1 must get no acknowledgment, however fast the followers are.
+    cluster.network.watch = lambda sender, receiver, message: receiver != "n1"
     answers = cluster.ask("n1", ADD, 77, 1)
     cluster.world.run_until(cluster.world.now + 0.05)
     cluster.network.isolate("n1")
@@ -446,7 +447,7 @@ def test_e20_a_node_cut_off_only_from_the_leader_does_not_depose_it() -> None:
 
 def test_e21_receiving_an_image_does_not_commit_conflicting_local_entries() -> None:
     cluster = started()
-    answers = ghosts(cluster)
+    answers = deposed_leader_gets_image(cluster)
     cluster.heal_and_settle()
     assert all(isinstance(answer, OutcomeUnknown) for (answer,) in answers)
     assert cluster.call(Op("read", "list0")).answer == ()

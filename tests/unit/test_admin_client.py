@@ -50,15 +50,15 @@ class Node(admin_pb2_grpc.AdminServicer):
         self.elected_after = 0  # refusals until this node leads
         self.starting_for = 0  # Status calls to refuse as "starting"
         self.calls = 0
-        self.breaks: tuple[grpc.StatusCode, str] | None = None
+        self.abort_with: tuple[grpc.StatusCode, str] | None = None
         self.address = ""
-        self.keeps_from = 0  # the start of its changelog
+        self.changelog_start = 0  # the start of its changelog
         self.dies = False  # while it streams the changelog
 
     def _lead(self, context: Any) -> None:
         self.calls += 1
-        if self.breaks is not None:
-            context.abort(*self.breaks)
+        if self.abort_with is not None:
+            context.abort(*self.abort_with)
         if self.leader is None:
             return
         if self.elected_after and self.calls > self.elected_after:
@@ -74,7 +74,7 @@ class Node(admin_pb2_grpc.AdminServicer):
         try:
             self._lead(context)
         finally:
-            self.breaks = None
+            self.abort_with = None
         return admin_pb2.ListVolumesReply()
 
     def RunPolicies(self, request: Any, context: Any) -> policy_pb2.RunPoliciesReply:
@@ -89,9 +89,9 @@ class Node(admin_pb2_grpc.AdminServicer):
 
     def Status(self, request: Any, context: Any) -> admin_pb2.StatusReply:
         self.calls += 1
-        if breaks := self.breaks:
-            self.breaks = None
-            context.abort(*breaks)
+        if abort_with := self.abort_with:
+            self.abort_with = None
+            context.abort(*abort_with)
         if self.calls <= self.starting_for:
             context.set_trailing_metadata((("keelfs-reason", "starting"), ("keelfs-errno", "11")))
             context.abort(grpc.StatusCode.UNAVAILABLE, "the server is still reading its log; try again")
@@ -104,7 +104,7 @@ def serving(*nodes: Node, credentials: grpc.ServerCredentials | None = None) -> 
     for node in nodes:
         server = grpc.server(ThreadPoolExecutor(2))
         admin_pb2_grpc.add_AdminServicer_to_server(node, server)
-        changelog_pb2_grpc.add_ChangelogServicer_to_server(Feed(node.keeps_from, dies=node.dies), server)
+        changelog_pb2_grpc.add_ChangelogServicer_to_server(Feed(node.changelog_start, dies=node.dies), server)
         listen = "127.0.0.1:0"
         port = server.add_insecure_port(listen) if credentials is None else server.add_secure_port(listen, credentials)
         node.address = f"127.0.0.1:{port}"
@@ -156,7 +156,7 @@ def test_watch_skips_a_node_that_is_dying() -> None:
 
 def test_watch_tries_other_nodes_if_one_has_trimmed_the_changelog() -> None:
     short, long = Node("a"), Node("b")
-    short.keeps_from, long.keeps_from = 5, 3
+    short.changelog_start, long.changelog_start = 5, 3
     with serving(short, long), client(short.address, long.address) as admin:
         assert [message.index for message in admin.watch(changelog_pb2.WatchRequest(after=4))] == [7]
         with pytest.raises(ClientError, match="it begins at 5") as refused:
@@ -167,7 +167,7 @@ def test_watch_tries_other_nodes_if_one_has_trimmed_the_changelog() -> None:
 def test_watch_reports_a_dead_node_rather_than_another_nodes_trimmed_log() -> None:
     """After "unavailable" a reader resumes, whereas "trimmed" would make it start over."""
     short, dying = Node("a"), Node("b")
-    short.keeps_from, dying.dies = 5, True
+    short.changelog_start, dying.dies = 5, True
     with serving(short, dying), client(short.address, dying.address) as admin:
         with pytest.raises(ClientError) as broken:
             list(admin.watch(changelog_pb2.WatchRequest(after=1)))
@@ -175,7 +175,7 @@ def test_watch_reports_a_dead_node_rather_than_another_nodes_trimmed_log() -> No
 
 
 def has_connection(address: str) -> bool:
-    """Whether a client has not closed its end: the state is ESTABLISHED or CLOSE_WAIT."""
+    """Return whether a client still has a connection to `address` open (state ESTABLISHED or CLOSE_WAIT)."""
     port = f":{int(address.rpartition(':')[2]):04X}"
     rows = [line.split() for table in Path("/proc/self/net").glob("tcp*") for line in table.read_text().splitlines()]
     return any(row[2].endswith(port) and row[3] in ("01", "08") for row in rows)
@@ -199,7 +199,7 @@ def test_a_change_whose_connection_broke_is_not_retried() -> None:
     first, second = Node("a"), Node("b")
     with serving(first, second), client(first.address, second.address) as admin:
         assert create(admin) == "v"
-        first.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
+        first.abort_with = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         with pytest.raises(ClientError, match="broke, and the command may have taken effect"):
             create(admin)
         assert second.calls == 0
@@ -209,9 +209,9 @@ def test_a_read_whose_connection_broke_is_retried() -> None:
     node = Node("a")
     with serving(node), client(node.address) as admin:
         assert create(admin) == "v"
-        node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
+        node.abort_with = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         assert (admin.volumes(), node.calls) == ([], 3)
-        node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
+        node.abort_with = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         assert (admin.status().name, node.calls) == ("a", 5), "a call that any node answers, too"
 
 
@@ -299,7 +299,7 @@ def test_an_election_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch
 
 def test_a_call_that_may_have_executed_is_not_sent_to_another_node() -> None:
     broken, leader = Node("a"), Node("b")
-    broken.breaks = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
+    broken.abort_with = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
     with serving(broken, leader), client(broken.address, leader.address) as admin:
         with pytest.raises(ClientError):
             create(admin)

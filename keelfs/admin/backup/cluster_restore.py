@@ -1,4 +1,4 @@
-"""Rebuilds a cluster, or one of its Raft groups, in a data directory. Offline.
+"""Rebuilds a cluster, or one of its Raft groups, in a data directory, while no server is running there.
 
     1. Refuse if the old cluster still answers.
     2. Rebuild the state of each group.
@@ -34,7 +34,7 @@ from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, OutOfTime
 from keelfs.admin.node import group_directory, node_directory, revoking
-from keelfs.admin.node.node_directory import explained
+from keelfs.admin.node.node_directory import translating_errors
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import store_owner
 from keelfs.base.console import command
@@ -96,7 +96,7 @@ class ClusterRestoreOptions:
     def tls(self) -> ClientTlsFiles | None:
         """The new node's TLS files. They allow contacting the old cluster from a machine that has no other certificate."""
         node = self.node
-        return ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key) if node is not None else None
+        return ClientTlsFiles.from_options(node.tls_ca, node.tls_cert, node.tls_key) if node is not None else None
 
 
 @dataclass(slots=True)
@@ -113,7 +113,7 @@ class RestoredCluster:
     problems: list[str] = field(default_factory=list)
 
     def summary(self) -> list[str]:
-        """The lines that tell the user which state was restored, and the remarks."""
+        """Return the messages that tell the user which state was restored, followed by the remarks."""
         names = {group: f"Raft group {group}" if len(self.wall_ns) > 1 else "it" for group in self.wall_ns}
         times = [f"{names[group]} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in self.wall_ns.items()]
         return [*times, *dict.fromkeys(self.remarks), revoking.undone_warning("after that time")]
@@ -213,7 +213,7 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
     for group in sorted(directories, reverse=True):  # finish the first group last, because the server starts from it
         node = options.node and group_directory.settings(options.node, group)
         if group == FIRST:  # the directory may be copied before its first start
-            with explained(directories[group]):
+            with translating_errors(directories[group]):
                 copy_guard.protect(directories[group])
         node_directory.finish_restore(directories[group], node)
     return report
@@ -236,9 +236,9 @@ def _check_data(replay: ArchiveReplay, data: Sequence[_VolumeData], progress: Pr
             f"files may lack their data, and the check is incomplete: {reason}. Run `keelfs fsck URL` after the start"
         )
     if findings.counts:
-        paths = sorted({path for finding in findings.found for path in finding.paths})[:_NAMED_MAX]
+        paths = sorted({path for finding in findings.details for path in finding.paths})[:_NAMED_MAX]
         files = f"These files give EIO, so remove them, or take them from an earlier backup: {', '.join(paths)}"
-        examples = files if paths else f"For example, {findings.found[0].text}"
+        examples = files if paths else f"For example, {findings.details[0].text}"
         report.problems.append(
             f"the store lacks data, which was deleted after the restored state, or was lost. {examples}. "
             "`keelfs fsck URL` lists all losses"
@@ -268,7 +268,9 @@ def _require_abandoned(source: OpenedArchive, options: ClusterRestoreOptions) ->
         raise ClientError(f"{reason}. Restore those, or add --force")
     for group in [options.group] if options.group else sorted({base.group for base in archive.bases()}):
         writer = last_writer(archive, group)
-        if writer is not None and (address := store_owner.answering(writer.admins, writer.cluster_id, options.tls)):
+        if writer is not None and (
+            address := store_owner.find_responding_address(writer.admins, writer.cluster_id, options.tls)
+        ):
             raise ClientError(f"the cluster of these backups still runs, at {address}. {_STILL_RUNNING_ADVICE}")
 
 
@@ -296,7 +298,7 @@ def _prepare(options: ClusterRestoreOptions) -> None:
     data = options.data
     if options.node is not None:
         node_directory.check_settings(data, options.node)
-    with explained(data):
+    with translating_errors(data):
         if not options.group:
             if (data / group_directory.STARTED).exists():
                 message = f"{data} is not empty: it has Raft groups. Use an empty directory, or restore one group with --group"
@@ -312,7 +314,7 @@ def _prepare(options: ClusterRestoreOptions) -> None:
 def _begin_group(data: Path, group: int) -> Path:
     """Prepare an empty directory with a new identity for a Raft group, and return it."""
     directory = group_directory.path(data, group)
-    with explained(data):
+    with translating_errors(data):
         node_directory.begin_restore(directory)
         for name in ("wal", "changelog"):
             shutil.rmtree(directory / name, ignore_errors=True)
@@ -321,7 +323,7 @@ def _begin_group(data: Path, group: int) -> Path:
 
 def _require_same_kind(options: ClusterRestoreOptions) -> None:
     """Raise ClientError if the restore would mix Raft groups of a cluster node and of a single server in one directory."""
-    for group in {FIRST, *group_directory.further(options.data)} - {options.group}:
+    for group in {FIRST, *group_directory.additional_groups(options.data)} - {options.group}:
         other = group_directory.path(options.data, group)
         is_complete = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
         if is_complete and node_directory.is_node(other) != (options.node is not None):
@@ -411,7 +413,7 @@ def _register_groups(options: ClusterRestoreOptions, first: ArchiveReplay, furth
 
 async def _append_to_log(directory: Path, replay: ArchiveReplay, changes: Sequence[ops.Op], report: RestoredCluster) -> None:
     store = replay.store
-    with explained(directory):
+    with translating_errors(directory):
         async with running_alone(directory, Applier(store)) as replicator:
             writes = Writes(replicator, store, partial(machine.last_time, store), wall_ns=time.time_ns)
             for op in changes:
@@ -437,7 +439,7 @@ def _take_ownership(
     owner = Owner(
         cluster=node_directory.cluster_id(directory),
         volume="",
-        admins=node.told_admin if node is not None else "",
+        admins=node.admin_address if node is not None else "",
         host=socket.gethostname(),
         since_s=int(time.time()),
         next_slice=numbers.counter(replay.store, keys.NEXT_SLICE),

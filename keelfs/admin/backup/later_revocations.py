@@ -109,7 +109,7 @@ def _apply(record: changelog_pb2.Record, latest: WriteBuffer) -> None:
 
 
 def _differences(state: ReadTxn, latest: ReadTxn) -> Iterator[Revocation]:
-    for old in grant_table.every(state):
+    for old in grant_table.all_grants(state):
         new = next((grant for grant in grant_table.of_name(latest, old.name) if grant.subject == old.subject), None)
         if new is None or not includes(new, old):
             is_narrowed = new is not None and includes(old, new)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
-from keelfs.admin.backup.source import described, why_outdated
+from keelfs.admin.backup.source import describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, MetadataView
@@ -50,7 +50,7 @@ _RESTARTS_MAX: Final = 2
 
 
 @dataclass(slots=True)
-class Rehearsed:
+class RehearsalReport:
     """The result of a rehearsal.
 
     - `wall_ns` is the wall-clock time of the last change.
@@ -74,7 +74,7 @@ class Rehearsed:
     further_groups: list[int] = field(default_factory=list)
 
 
-def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
+def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> RehearsalReport:
     """Rehearse the restore of a Raft group. `live` is a client of the group if it is running.
 
     Raises ClientError or ObjectStoreError if the rehearsal cannot be carried out.
@@ -85,8 +85,8 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
     return _rehearse_once(archive, group, live, progress)
 
 
-def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
-    report, target = Rehearsed(group), RecoveryTarget(group)
+def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> RehearsalReport:
+    report, target = RehearsalReport(group), RecoveryTarget(group)
     intact_up_to: dict[Base, int] = {}
     replayed: Base | None = None
     if live is not None:
@@ -97,8 +97,9 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
         ArchiveReplay(archive, target, Path(directory), progress) as replay,
     ):
         try:
-            listing = inventory.read_listing(archive, target)  # first, so that its bases are older than all marks
-            comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
+            # List first, so that all listed bases are older than the live digests.
+            listing = inventory.read_listing(archive, target)
+            comparison = _Comparison(replay.store, _live_digests(live) if live is not None else [])
             # Allow only the newest base, because falling back to an older base would hide damage.
             replayed = replay.install(replace(listing, bases=listing.bases[-1:]))
             comparison.compare_due()
@@ -131,7 +132,7 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
     return report
 
 
-def _marks(live: AdminClient) -> list[admin_pb2.DigestReply]:
+def _live_digests(live: AdminClient) -> list[admin_pb2.DigestReply]:
     """Return the live cluster's digests of all ranges of keys, each taken at a later log index than the previous one.
 
     The backups are then flushed, so that the archive includes these indexes.
@@ -167,7 +168,7 @@ class _Comparison:
 
 
 class _Restored:
-    """Implements fsck's StateSource."""
+    """Presents a restored state to fsck. Implements StateSource."""
 
     is_current = True
 
@@ -179,8 +180,8 @@ class _Restored:
     def view(self, progress: Progress) -> Iterator[MetadataView]:
         yield MetadataView(self._store, self._store.index_applied)
 
-    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
-        return slices if self._live is None else LiveCluster(self._live, partial(admin)).held_now(slices, progress)
+    def still_in_use(self, slices: set[int], progress: Progress) -> set[int]:
+        return slices if self._live is None else LiveCluster(self._live, partial(admin)).still_in_use(slices, progress)
 
     def execute(self, op: Repair) -> None:
         raise ClientError("a backup cannot be repaired")
@@ -191,7 +192,7 @@ def run_fsck(store: LayeredStore, live: AdminClient | None, progress: Progress, 
     return fsck.run(_Restored(store, live), options, progress, lambda _: None)
 
 
-def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, report: Rehearsed) -> None:
+def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, report: RehearsalReport) -> None:
     """Check a restored state and its objects. Raises ClientError."""
     findings = run_fsck(store, live, progress, fsck.FsckOptions())
     report.volumes, report.inodes, report.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
@@ -201,7 +202,7 @@ def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progre
         report.errors.append(_summary(findings))
 
 
-def _check_policies(txn: ReadTxn, report: Rehearsed) -> None:
+def _check_policies(txn: ReadTxn, report: RehearsalReport) -> None:
     """Check whether the policies of the buckets endanger the objects of the volumes or of the backups."""
     settings = backups.settings(txn)
     prefixes: dict[str, set[str]] = {settings.store: set()} if settings is not None and settings.store else {}
@@ -217,7 +218,7 @@ def _check_policies(txn: ReadTxn, report: Rehearsed) -> None:
 
 
 def _summary(findings: Findings) -> str:
-    first = findings.found[0]
+    first = findings.details[0]
     example = f"{first.text}, of {first.paths[0]}" if first.paths else first.text
     return f"{findings.counts.total()} errors in the restored state, such as: {example}; `keelfs fsck` lists them all"
 
@@ -251,7 +252,7 @@ def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progres
     return intact_up_to
 
 
-def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: Rehearsed) -> None:
+def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: RehearsalReport) -> None:
     """Report damaged descriptions, and backups that cannot be rebuilt from a base and the log.
 
     `intact_up_to` has the last intact index of each base whose replay has failed.
@@ -259,7 +260,7 @@ def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: Rehea
     latest, earlier = archive.volumes()
     earlier = [backup for backup in earlier if backup.group == report.group]
     entries: list[Latest | Earlier] = [*earlier, *[entry for entry in latest if entry.group == report.group]]
-    report.warnings += [backup.warning for backup in described(archive, entries) if backup.is_damaged][:_NAMED_MAX]
+    report.warnings += [backup.warning for backup in describe_entries(archive, entries) if backup.is_damaged][:_NAMED_MAX]
     broken = set(inventory.unusable(archive, earlier))
     for base, dependents in inventory.by_base(archive.bases(report.group), earlier).items():
         broken.update(backup for backup in dependents if base in intact_up_to and intact_up_to[base] < backup.at)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from keelfs.admin.node.node_directory import explained
+from keelfs.admin.node.node_directory import translating_errors
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
@@ -38,7 +38,7 @@ _NAMED_MAX: Final = 20
 
 
 class BaseReplaced(ArchiveDamaged):
-    """A replay cannot go on, because the running cluster has replaced its base with newer ones. Nothing is damaged."""
+    """A replay cannot continue, because the running cluster has replaced its base with newer bases. Nothing is damaged."""
 
     def __init__(self) -> None:
         super().__init__("the cluster has replaced the backups that were being read with newer ones; repeat the command")
@@ -94,7 +94,7 @@ class ArchiveReplay:
         self._base = Base(target.group, "", 0, "")
         self.wall_ns = self.intact_at = 0
         self._digest = b""  # the cluster's chain digest after the last applied record
-        with explained(directory):
+        with translating_errors(directory):
             shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
             self.store: Final = LayeredStore.open(directory / STATE_NAME)
         self._applier = Applier(self.store, waived=_WAIVED)
@@ -136,7 +136,7 @@ class ArchiveReplay:
                 f"the metadata needs about {size_text(description.state_bytes)}, and {self._directory} has "
                 f"{size_text(free)} free; use a larger disk (for a temporary copy, set TMPDIR)"
             )
-        with self._progress("reading the metadata") as advance, explained(self._directory):
+        with self._progress("reading the metadata") as advance, translating_errors(self._directory):
 
             def chunks() -> Iterator[bytes]:
                 for chunk in self._archive.chunks(base, description):
@@ -152,7 +152,7 @@ class ArchiveReplay:
         archive, target = self._archive, self._target
         listing = read_listing(archive, target, archive.volumes()[1] if target.backup is None else ())
         plan = read_plan(archive, listing, target, self.position)
-        with self._progress("applying later changes") as advance, explained(self._directory):
+        with self._progress("applying later changes") as advance, translating_errors(self._directory):
             try:
                 is_reached = self._apply(plan.segments, advance, on_record)
             except ArchiveDamaged as damage:
@@ -199,14 +199,16 @@ class ArchiveReplay:
         return groups
 
     def has_more(self) -> bool:
-        """Whether the store has a later state by now."""
+        """Return whether the archive now has a later state than the rebuilt one."""
         archive, group = self._archive, self._target.group
         return bool(archive.segments(group, self.position)) or max(archive.bases(group)).timeline != self._base.timeline
 
     def _apply(
         self, segments: list[ArchiveSegment], advance: Callable[[int, int], None], on_record: Callable[[], None]
     ) -> bool:
-        """Apply the segments' records up to the target. Returns whether an earlier target was reached."""
+        """Apply the segments' records up to the target. Return True if the target is an earlier backup or time, and was
+        reached.
+        """
         store, backup = self.store, self._target.backup
         total = sum([segment.stored.size for segment in segments])
         for segment, archived in zip(segments, self._archive.read_segments(segments), strict=True):

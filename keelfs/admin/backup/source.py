@@ -74,7 +74,7 @@ def is_store(text: str) -> bool:
 
 
 @contextlib.contextmanager
-def of_cluster(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -> Iterator[OpenedArchive]:
+def open_cluster_archive(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -> Iterator[OpenedArchive]:
     """Open the archive of a running cluster. Raises ClientError, also for errors of the store inside the `with` block."""
     if not settings.store:
         raise ClientError(f"this cluster makes no backups; set them up with: {command('backup', 'setup', '--store', 'STORE')}")
@@ -83,7 +83,7 @@ def of_cluster(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -
 
 
 @contextlib.contextmanager
-def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[OpenedArchive]:
+def open_store_archive(url: str, cluster: str, key_file: Path | None) -> Iterator[OpenedArchive]:
     """Open the archive with the ID `cluster`, or the store's only current archive if `cluster` is empty.
 
     Raises ClientError, also for errors of the store inside the `with` block.
@@ -180,7 +180,7 @@ def backups(archive: Archive, volume: str = "") -> list[Backup]:
         samples = archive.intact_descriptions(list({entry.uuid: entry for entry in entries}.values()))
         others = {entry.uuid for entry, about in samples.items() if not Backup(entry, about).is_of(volume)}
         entries = [entry for entry in entries if entry.uuid not in others]
-    matching = described(archive, entries)
+    matching = describe_entries(archive, entries)
     for backup in matching:
         if backup.is_damaged:
             say(f"warning: {backup.warning}")
@@ -198,7 +198,7 @@ def _listed(archive: Archive, uuid: str = "") -> list[Latest | Earlier]:
     return [*earlier, *latest]
 
 
-def described(archive: Archive, entries: Sequence[Latest | Earlier]) -> list[Backup]:
+def describe_entries(archive: Archive, entries: Sequence[Latest | Earlier]) -> list[Backup]:
     """Read the descriptions of these entries.
 
     If a description cannot be read, its volume is listed again, because the cluster may have replaced or removed the entry. If
@@ -210,11 +210,11 @@ def described(archive: Archive, entries: Sequence[Latest | Earlier]) -> list[Bac
     for uuid in sorted(incomplete):
         listed = _listed(archive, uuid)
         intact = archive.intact_descriptions(listed)
-        result += [Backup(entry, intact[entry]) if entry in intact else _guessed(archive, entry) for entry in listed]
+        result += [Backup(entry, intact[entry]) if entry in intact else _damaged_backup(archive, entry) for entry in listed]
     return result
 
 
-def _guessed(archive: Archive, entry: Latest | Earlier) -> Backup:
+def _damaged_backup(archive: Archive, entry: Latest | Earlier) -> Backup:
     about = archive.guess_description(entry)
     # The real value is unknown. This one makes a restore search for the backup's store.
     about.ends_timeline = isinstance(entry, Earlier)
@@ -228,9 +228,8 @@ def why_unusable(archive: Archive, listed: Sequence[Backup]) -> list[str]:
     for group in {backup.entry.group for backup in listed if isinstance(backup.entry, Latest)}:
         target = RecoveryTarget(group)
         try:
-            group_errors[group] = inventory.dry_run(archive, inventory.read_listing(archive, target, earlier), target)[
-                0
-            ].missing
+            listing = inventory.read_listing(archive, target, earlier)
+            group_errors[group] = inventory.dry_run(archive, listing, target)[0].missing
         except ArchiveDamaged as damage:
             group_errors[group] = str(damage)
     messages = []
@@ -241,7 +240,7 @@ def why_unusable(archive: Archive, listed: Sequence[Backup]) -> list[str]:
     return messages
 
 
-def chosen(source: OpenedArchive, volume: str, name: str) -> Backup:
+def select_backup(source: OpenedArchive, volume: str, name: str) -> Backup:
     """Return the backup `name` of the volume with this name or UUID. Raises ClientError unless exactly one matches."""
     available = backups(source.archive, volume)
     matches = list({backup.about.uuid: backup for backup in available if backup.name == name}.values())

@@ -18,7 +18,7 @@ from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.backup.source import Backup, OpenedArchive
 from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
-from keelfs.admin.dump.volume_load import Loaded
+from keelfs.admin.dump.volume_load import LoadResult
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.volume.formatting import find_volume
 from keelfs.admin_client import AdminClient
@@ -51,7 +51,7 @@ class RestoredVolume(NamedTuple):
     backups exclude.
     """
 
-    loaded: Loaded
+    loaded: LoadResult
     wall_ns: int
     is_filtered: bool
 
@@ -80,7 +80,7 @@ def restore(
         is_filtered = earlier is not None and not backup.about.ends_timeline
         if earlier is not None and backup.is_damaged:
             is_filtered = snapshot_of(state, volume, earlier.name) is not None
-        txn = KeptByBackup(state) if is_filtered else state
+        txn = BackupView(state) if is_filtered else state
         # The ID is deterministic, so that repeating the command resumes an interrupted load.
         dump_id = hashlib.sha256(state.digest + backup.about.uuid.encode()).hexdigest()[:32]
         try:
@@ -144,7 +144,7 @@ def _store_with_data(
     with suppress(ObjectStoreError), closing(open_store(original_url, create=False)) as store:
         prefix = settings.objects(volume.name).prefix
         # After a switchover, the original store belongs to a mirror. It keeps the data of these backups only after a promotion.
-        if current_url and mirror_store.is_of_mirror(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
+        if current_url and mirror_store.is_mirror_store(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
             return current_url
         if any(store.list(f"{prefix}/{sharing.FOLDER}/")):
             return original_url
@@ -179,7 +179,7 @@ def _volume_by_uuid(txn: ReadTxn, uuid: str) -> Volume:
     raise ClientError("the volume did not exist in its present Raft group at that time; choose an earlier backup with --backup")
 
 
-class KeptByBackup:
+class BackupView:
     """A ReadTxn that hides the files that an earlier backup's snapshot excludes, because their data is not kept."""
 
     def __init__(self, txn: ReadTxn) -> None:

@@ -45,7 +45,7 @@ from keelfs.config.settings import settings
 from keelfs.config.user_home import user_home
 from keelfs.objects.object_store import KEYS_FOLDERS, KEYS_VARIABLE
 
-CONTAINS: Final = (
+CONTENTS_NOTICE: Final = (
     "It contains no file data, and secrets were removed. It does contain names: of hosts, addresses, users' certificates, "
     "volumes, buckets and local paths, and of files and directories that appear in logs or in the cluster's activity. "
     "Look through it before you send it."
@@ -86,7 +86,7 @@ def collect(probes: Probes, scope: DoctorScope, findings: object, replies: Mappi
         elif content is not None:
             files[name] = _encoded(content, redactor)
     entries = [{"name": name, "bytes": len(data), "source": str(sources.get(name, ""))} for name, data in files.items()]
-    manifest = {"format": 1, "created_s": int(time.time()), "contains": CONTAINS, "files": entries, "missing": missing}
+    manifest = {"format": 1, "created_s": int(time.time()), "contains": CONTENTS_NOTICE, "files": entries, "missing": missing}
     return {"manifest.json": _encoded(manifest, redactor), **files}
 
 

@@ -119,14 +119,14 @@ def _skip_symptoms(findings: list[CheckResult], *, cluster_unreachable: bool) ->
 
 
 def exit_code(findings: Sequence[CheckResult]) -> ExitCode:
-    """The exit code for these findings, as in `keelfs status --check`. Warnings do not count."""
+    """Return the exit code for these findings, as in `keelfs status --check`. Warnings do not count."""
     if any(finding.verdict.down for finding in findings):
         return ExitCode.UNAVAILABLE
     return ExitCode.PARTIAL if any(finding.verdict.status is Status.PROBLEM for finding in findings) else ExitCode.OK
 
 
 def describe(findings: Sequence[CheckResult]) -> dict[str, Any]:
-    """The findings as JSON (schema in docs/reference/json.md)."""
+    """Return the findings as JSON (schema in docs/reference/json.md)."""
     counts = {status.value: sum(finding.verdict.status is status for finding in findings) for status in Status}
     return {
         "status": next((status for status in (Status.PROBLEM, Status.WARNING) if counts[status]), Status.OK).value,

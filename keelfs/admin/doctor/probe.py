@@ -84,7 +84,7 @@ class Probes:
         return [Observation(kind, subject, result()) for (kind, subject), result in self._results.items()]
 
 
-def in_child(function: Callable[[], Any]) -> Any:
+def run_in_child(function: Callable[[], Any]) -> Any:
     """Run `function` in a forked child and return its result, which must be JSON-serializable.
 
     Call this before any thread is started. A ClientError in the child is raised again here.

@@ -141,11 +141,11 @@ def _remote_of_node(data: Path) -> Remote:
     """
     site = settings()
     node = node_settings.read(data)
-    client = parse_address(node.told_client if node is not None else _listen_address(data) or site.listen.split(",")[0])
+    client = parse_address(node.client_address if node is not None else _listen_address(data) or site.listen.split(",")[0])
     tls = site.tls_files([client])
     if node is not None and node.tls_ca and (tls is None or tls.cert is None):
-        tls = ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
-    admin = node.told_admin if node is not None else site.admin or admin_address(client)
+        tls = ClientTlsFiles.from_options(node.tls_ca, node.tls_cert, node.tls_key)
+    admin = node.admin_address if node is not None else site.admin or admin_address(client)
     insecure = site.insecure or (node is not None and node.insecure)
     return Remote((client,), (admin,), tls, insecure, cluster_id=node_directory.cluster_id(data))
 
@@ -198,7 +198,7 @@ def _servers_of(remote: Remote) -> list[Path]:
 
 
 def _running_servers() -> list[Path]:
-    """The data directories whose lock is held by a process that this user may inspect."""
+    """Return the data directories whose lock is held by a process that this user may inspect."""
     locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
     data_dirs = set()
     for pid in {fields[4] for fields in locks if fields[1] == "FLOCK"}:

@@ -40,12 +40,12 @@ def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Call
             advance(len(piece), 0)
         file.flush()
         with open(file.name, "rb") as reread_file:
-            for _ in checked(reread_file, file.name):
+            for _ in verified_frames(reread_file, file.name):
                 pass
 
 
 @contextlib.contextmanager
-def opened(name: str) -> Iterator[BinaryIO]:
+def open_dump(name: str) -> Iterator[BinaryIO]:
     """Open the file, or stdin for "-". Raises ClientError."""
     if name == STDIO:
         yield sys.stdin.buffer
@@ -56,7 +56,7 @@ def opened(name: str) -> Iterator[BinaryIO]:
         yield file
 
 
-def checked(file: BinaryIO, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
+def verified_frames(file: BinaryIO, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
     """Yield the frames of a dump, verifying each. `advance` is called with the size of each read. Raises ClientError."""
 
     def read(count: int) -> bytes:
@@ -85,8 +85,8 @@ def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda
         size += read_bytes
         advance(read_bytes)
 
-    with opened(name) as file, _trial(verify) as trial:
-        for frame in checked(file, name, count):
+    with open_dump(name) as file, _trial(verify) as trial:
+        for frame in verified_frames(file, name, count):
             try:
                 if frame.kind == dump_frames.HEADER:
                     header = Header.FromString(frame.message)

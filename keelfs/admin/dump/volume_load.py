@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.base.patience import patiently
+from keelfs.base.patience import call_with_retries
 from keelfs.core.inode import junctions
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.objects import sharing
@@ -31,7 +31,7 @@ from keelfs.protos.dump_pb2 import Batch, End, Header
 RETRY_TIMEOUT_S: Final = 60.0
 
 
-class Loaded(NamedTuple):
+class LoadResult(NamedTuple):
     volume: admin_pb2.Volume
     nodes: int
     skipped: int  # batches loaded by an earlier attempt
@@ -39,7 +39,9 @@ class Loaded(NamedTuple):
     warnings: list[str]
 
 
-def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False) -> Loaded:
+def load(
+    client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False
+) -> LoadResult:
     """Create the volume `name` from the frames of a dump.
 
     With `force`, the objects are adopted even from a cluster that may still exist. Raises ClientError; calling again resumes
@@ -56,12 +58,12 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= progress.batches:
-                patiently(functools.partial(client.load_nodes, progress.volume_id, batch, message), RETRY_TIMEOUT_S)
+                call_with_retries(functools.partial(client.load_nodes, progress.volume_id, batch, message), RETRY_TIMEOUT_S)
             batch += 1
         else:
             end = End.FromString(frame.message)
             finish = functools.partial(client.finish_load, progress.volume_id, batch, end.nodes)
-            return Loaded(patiently(finish, RETRY_TIMEOUT_S), end.nodes, progress.batches, detached, warnings)
+            return LoadResult(call_with_retries(finish, RETRY_TIMEOUT_S), end.nodes, progress.batches, detached, warnings)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 
 
@@ -105,7 +107,7 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             owned = {origin.prefix for origin in header.origins if not origin.borrowed}
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
             store_owner.require_unused(client, object_store, owned, name, effort)
-        progress = patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt), RETRY_TIMEOUT_S)
+        progress = call_with_retries(lambda: client.begin_load(name, frame.message, store, adopt=adopt), RETRY_TIMEOUT_S)
         settings = VolumeSettings.parse(progress.settings_json)
         for origin in settings.origins.values():
             if not origin.owned:

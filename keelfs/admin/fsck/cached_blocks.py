@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def directory(cache: Path, settings: VolumeSettings, volume_id: int) -> Path:
-    """The directory in which a mount with this cache keeps the volume's blocks."""
+    """Return the directory in which a mount with this cache keeps the volume's blocks."""
     from keelfs.client.assembly import cache_identity  # here: it brings all of a mount along
 
     return Path(directory_of(cache, cache_identity(settings, volume_id)))

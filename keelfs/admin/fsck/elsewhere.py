@@ -15,7 +15,7 @@ from keelfs.admin.fsck.slice_table import SliceTable
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.stores import open_store
-from keelfs.objects.tiered_store import holds
+from keelfs.objects.tiered_store import has_block
 
 T = TypeVar("T")
 
@@ -23,8 +23,8 @@ T = TypeVar("T")
 class SecondStore:
     """A volume's second store.
 
-    `url` is empty if there is none. `trouble` is the error that made it unreadable. `found` counts the objects that only this
-    store has.
+    `url` is empty if there is none. `error` says why the store is unreadable. `fallback_count` counts the objects that only
+    this store has.
     """
 
     def __init__(self, url: str, table: SliceTable) -> None:
@@ -33,8 +33,8 @@ class SecondStore:
         self._store: ObjectStore | None = None
         self._lock = threading.Lock()
         self._inventories: dict[str, Inventory] = {}
-        self.trouble = ""
-        self.found = 0
+        self.error = ""
+        self.fallback_count = 0
 
     def has(self, fault: objects.Fault) -> bool:
         """Whether the store's listing contains an object that is missing or damaged in the first store."""
@@ -55,11 +55,11 @@ class SecondStore:
 
     def _count(self, is_present: bool) -> bool:
         with self._lock:  # objects are read by several threads
-            self.found += is_present
+            self.fallback_count += is_present
         return is_present
 
     def _query(self, query: Callable[[ObjectStore], T], default: T) -> T:
-        if not self.url or self.trouble:
+        if not self.url or self.error:
             return default
         try:
             with self._lock:
@@ -67,7 +67,7 @@ class SecondStore:
                     self._store = open_store(self.url, create=False)
             return query(self._store)
         except (ObjectStoreError, ValueError) as error:
-            self.trouble = str(error)
+            self.error = str(error)
             return default
 
     def _holds(self, store: ObjectStore, fault: objects.Fault) -> bool:
@@ -78,7 +78,7 @@ class SecondStore:
             self._inventories[origin.prefix] = Inventory(
                 origin.prefix, table.block_bytes, listing, compressed=table.names.compressed
             )
-        return self._inventories[origin.prefix].has(number, table.size[fault.row]) or holds(store, fault.key, fault.payload)
+        return self._inventories[origin.prefix].has(number, table.size[fault.row]) or has_block(store, fault.key, fault.payload)
 
     def close(self) -> None:
         if self._store is not None:

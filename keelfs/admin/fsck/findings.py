@@ -36,7 +36,7 @@ class Findings:
     strays: int = 0  # objects that no slice refers to
     archived: int = 0  # objects in archive classes
     unread: int = 0  # objects that --deep could not read, because they are archived
-    found: list[Finding] = field(default_factory=list)
+    details: list[Finding] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     left: Counter[str] = field(default_factory=Counter)  # unrepaired findings, by rule number
     planned: int = 0  # keys that a repair would change
@@ -48,7 +48,7 @@ class Findings:
     def add(self, number: str, text: str, paths: Iterable[str] = ()) -> None:
         self.counts[number] += 1
         if self.counts[number] <= SHOWN_MAX:
-            self.found.append(Finding(number, text, tuple(paths)))
+            self.details.append(Finding(number, text, tuple(paths)))
 
     def extend(self, other: Findings) -> None:
         """Add the findings of another Raft group. `index` keeps the first group's value."""
@@ -65,7 +65,7 @@ class Findings:
         return code
 
     def describe(self) -> dict[str, Any]:
-        """The findings as JSON (schema in docs/reference/fsck.md)."""
+        """Return the findings as JSON (schema in docs/reference/fsck.md)."""
         return {
             "index": self.index,
             "inodes": self.inodes,
@@ -78,7 +78,7 @@ class Findings:
             "clean": not self.counts and not self.trouble,
             "counts": dict(sorted(self.counts.items())),
             "findings": [
-                {"number": finding.number, "text": finding.text, "paths": list(finding.paths)} for finding in self.found
+                {"number": finding.number, "text": finding.text, "paths": list(finding.paths)} for finding in self.details
             ],
             "repair": {
                 "planned": self.planned,

@@ -31,7 +31,8 @@ _Advance = Callable[[int, int], None]
 class ObjectSteps:
     """The steps that check one volume's objects.
 
-    The methods add their results to `faults`, `findings` and `other.found`. They raise ObjectStoreError and ClientError.
+    The methods add their results to `faults`, `findings` and `other.fallback_count`. They raise ObjectStoreError and
+    ClientError.
     """
 
     steps: SavedSteps
@@ -62,7 +63,7 @@ class ObjectSteps:
         table = self.table
         why_bad = partial(self.other.why_bad, self.store, verify)
         bad_keys = {fault.key for fault in self.faults}
-        self.other.found = 0  # the reads count the same objects again
+        self.other.fallback_count = 0  # the reads count the same objects again
 
         def owned(rows: range) -> Iterator[int]:
             return (row for row in rows if part.owns(table.number[row].to_bytes(8)))
@@ -80,20 +81,20 @@ class ObjectSteps:
 
     def _run(self, step: str, work: Callable[[Findings], Iterable[Fault]]) -> None:
         """Run a step, or load its saved result, and add the result to the totals."""
-        found_before = self.other.found
+        found_before = self.other.fallback_count
         remaining = FAULTS_MAX - len(self.faults)
         if self.steps.has(step):
             faults, found_in_other, sums = self.steps.load(step)
         else:
             step_findings = Findings()
             faults = list(islice(work(step_findings), remaining))
-            found_in_other = self.other.found - found_before
+            found_in_other = self.other.fallback_count - found_before
             sums = [getattr(step_findings, name) for name in _SUMMED_FIELDS]
-            is_complete = not (step_findings.trouble or self.other.trouble or len(faults) == remaining)
+            is_complete = not (step_findings.trouble or self.other.error or len(faults) == remaining)
             # Reads skip the objects that the listing found faulty, so they can only be saved if the listing is.
             if is_complete and (step == self._listing_step or self.steps.has(self._listing_step)):
                 self.steps.save(step, [faults, found_in_other, sums])
         self.faults.extend(starmap(Fault, faults[:remaining]))
-        self.other.found = found_before + found_in_other
+        self.other.fallback_count = found_before + found_in_other
         for name, value in zip(_SUMMED_FIELDS, sums, strict=True):
             setattr(self.findings, name, getattr(self.findings, name) + value)

@@ -57,7 +57,7 @@ def check_listing(
         match = _NAME.fullmatch(info.key)
         number, index, size = map(int, match.groups()) if match is not None else (0, 0, 0)
         number |= origin << ORIGIN_SHIFT
-        row = table.expects(number, index, size) if match is not None else -1
+        row = table.find_block(number, index, size) if match is not None else -1
         if row < 0:
             findings.strays += not origin and number not in table.pending_deletions  # other prefixes belong to other volumes
             continue

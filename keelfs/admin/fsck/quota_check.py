@@ -28,7 +28,7 @@ class QuotaRecount:
     wrong: tuple[str, ...]
 
     def describe(self) -> dict[str, Any]:
-        """The recount as JSON (schema in docs/reference/json.md)."""
+        """Return the recount as JSON (schema in docs/reference/json.md)."""
         return {"index": self.index, "accounts": self.accounts, "wrong": list(self.wrong)}
 
 

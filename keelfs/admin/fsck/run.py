@@ -100,7 +100,7 @@ def _check_metadata(view: MetadataView, state: State, options: FsckOptions, find
         findings.left[f"I{violation.number}"] += 1
         if first:
             findings.add(f"I{violation.number}", violation.text)
-    findings.found.sort(key=lambda finding: int(finding.number[1:]))
+    findings.details.sort(key=lambda finding: int(finding.number[1:]))
     repair_plan = plan(view.txn, state.workspace) if findings.left and options.repair else RepairPlan([], [], [], [], [])
     if unselected_count:
         findings.remarks.append(f"other volumes have {unselected_count} errors; run fsck without a volume to check all")
@@ -186,13 +186,13 @@ def _check_volume(
         faults = check.faults
         if len(faults) == FAULTS_MAX:
             findings.trouble.append(f"the check of volume {volume.name!r} ended after {FAULTS_MAX} missing or damaged objects")
-        if other.found:
-            findings.remarks.append(f"{other.found} objects of volume {volume.name} are intact only in {second}")
-        if other.trouble:
-            text = f"{second}, which has objects that {first} lacks, cannot be read: {other.trouble}"
+        if other.fallback_count:
+            findings.remarks.append(f"{other.fallback_count} objects of volume {volume.name} are intact only in {second}")
+        if other.error:
+            text = f"{second}, which has objects that {first} lacks, cannot be read: {other.error}"
             findings.trouble.append(text)
         if faults:
-            slices_in_use = source.held_now({table.number[fault.row] for fault in faults}, progress)
+            slices_in_use = source.still_in_use({table.number[fault.row] for fault in faults}, progress)
             faults = [fault for fault in faults if table.number[fault.row] in slices_in_use]
         directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
         files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}

@@ -60,7 +60,7 @@ class SliceTable:
         return len(self.number)
 
     def find(self, number: int) -> int:
-        """The slice's row; -1 if no file contains the slice."""
+        """Return the slice's row, or -1 if no file contains the slice."""
         row = bisect_left(self.number, number)
         return row if row < len(self.number) and self.number[row] == number else -1
 
@@ -73,8 +73,8 @@ class SliceTable:
             size = min(self.block_bytes, self.size[row] - index * self.block_bytes)
             yield self.names.key(self.number[row], index, size), size
 
-    def expects(self, number: int, index: int, size: int) -> int:
-        """The row of the slice that has this block with this payload size; -1 if there is none."""
+    def find_block(self, number: int, index: int, size: int) -> int:
+        """Return the row of the slice that has this block with this payload size, or -1 if there is none."""
         row = self.find(number)
         if row < 0 or not 0 <= index < self.blocks(row):
             return -1

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.admin.node.image_download import download
-from keelfs.admin.node.node_directory import explained, install_image, is_node
+from keelfs.admin.node.node_directory import install_image, is_node, translating_errors
 from keelfs.admin.node.state_comparison import compare
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -78,7 +78,7 @@ class StateSource(Protocol):
     def view(self, progress: Progress) -> AbstractContextManager[MetadataView]:
         """Open a view of the current state. `progress` counts bytes. Raises ClientError."""
 
-    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
+    def still_in_use(self, slices: set[int], progress: Progress) -> set[int]:
         """Return the subset of `slices` that files still refer to."""
 
     def execute(self, op: Repair) -> None:
@@ -107,7 +107,7 @@ class LiveCluster:
     def view(self, progress: Progress) -> Iterator[MetadataView]:
         with self._steps.files("copy") as directory:
             [index] = self._steps.once("copy", lambda: [self._copy(directory, progress)])
-            with explained(directory):
+            with translating_errors(directory):
                 store = LmdbStore.open(directory / STATE_NAME, create=False, readahead=True)
             with contextlib.closing(store):
                 if moves.incomplete(store):
@@ -124,7 +124,7 @@ class LiveCluster:
         file.unlink()
         return index
 
-    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
+    def still_in_use(self, slices: set[int], progress: Progress) -> set[int]:
         """Return the slices that are still in use, according to a fresh image from the leader, which has the newest state."""
         with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
             if {volume_id for volume_id, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
@@ -191,7 +191,7 @@ class StoppedNode:
         self._running = contextlib.AsyncExitStack()
         self._replicator: ClusterReplicator | None = None
         try:
-            with explained(directory):
+            with translating_errors(directory):
                 self._store = LayeredStore(LmdbStore.open(directory / STATE_NAME, create=False, readahead=True))
                 self._open.callback(self._store.close)
                 if self.is_current:
@@ -206,7 +206,7 @@ class StoppedNode:
     def view(self, progress: Progress) -> Iterator[MetadataView]:
         yield MetadataView(self._store, self._store.index_applied)
 
-    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
+    def still_in_use(self, slices: set[int], progress: Progress) -> set[int]:
         return slices
 
     def execute(self, op: Repair) -> None:
@@ -217,7 +217,7 @@ class StoppedNode:
                 "again with an empty directory"
             )
         writes = Writes(self._replicator, self._store, functools.partial(machine.last_time, self._store), wall_ns=time.time_ns)
-        with explained(self._directory):
+        with translating_errors(self._directory):
             result = self._runner.run(writes.call(op))
         if result.errno == errno.ESTALE:
             raise MovedOn(result.detail)

@@ -15,7 +15,7 @@ _IGNORED_OPS: Final = frozenset({"open_session", "close_session", "forget_mirror
 
 
 def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
-    """The status of a replaced cluster, with its successor. Raises ClientError if the cluster was not replaced."""
+    """Return the mirror status of a replaced cluster, which names its successor. Raises ClientError if it was not replaced."""
     status = client.mirror_status()
     if not status.replaced_by:
         description = "is a mirror, and was not replaced" if status.is_mirror else "was not replaced: it still owns its data"
@@ -23,15 +23,15 @@ def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
     return status
 
 
-def unknown_after(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> int:
-    """Return the index after which the changelog begins if it no longer covers all lost changes, or 0 if it does."""
+def trimmed_through(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> int:
+    """Return the last index that was trimmed from the changelog, if that has removed lost changes. Otherwise return 0."""
     first = client.changelog_stat().first
     return first - 1 if first > status.replaced_at + 1 else 0
 
 
 def find(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> Iterator[Change]:
     """Yield the lost changes in order, and close the client at the end. Raises ClientError."""
-    begin = max(status.replaced_at, unknown_after(client, status))
+    begin = max(status.replaced_at, trimmed_through(client, status))
     with Changes(client, after=Position(begin), done=True, once=True) as changes:
         for change in changes:
             if change.op == "fence":

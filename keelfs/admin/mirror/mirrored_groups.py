@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import groups
 from keelfs.admin.stores import census, mirror_store
-from keelfs.admin.stores.mirror_copying import Copied
+from keelfs.admin.stores.mirror_copying import CopyCounts
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -79,7 +79,7 @@ def set_store(client: AdminClient, url: str, only: Iterable[str], *, adopt: bool
         raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
     if gap := next(missing(statuses), ""):
         raise ClientError(f"the store was not changed. {gap}")
-    choice = mirror_store.choose(client, only)
+    choice = mirror_store.resolve_selections(client, only)
     if url and (adopt or url != client.mirror_status().store):
         mirror_store.take_ownership(url, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
     client.of_group(FIRST).set_mirror_store(url, choice)
@@ -91,7 +91,7 @@ def set_store(client: AdminClient, url: str, only: Iterable[str], *, adopt: bool
             raise ClientError(text, exit_code=ExitCode.PARTIAL) from error
 
 
-def copy(client: AdminClient, copy_group: Callable[[AdminClient], Copied]) -> tuple[Copied, list[str]]:
+def copy(client: AdminClient, copy_group: Callable[[AdminClient], CopyCounts]) -> tuple[CopyCounts, list[str]]:
     """Call `copy_group` for each reachable group to copy its missing data.
 
     Returns the combined result, and the reasons why data may still be missing. Errors of `copy_group` propagate.
@@ -105,17 +105,17 @@ def copy(client: AdminClient, copy_group: Callable[[AdminClient], Copied]) -> tu
     before = census.take(clients)
     results = []
     for group, group_client in clients.items():
-        with groups.named(group, statuses):
+        with groups.errors_with_group(group, statuses):
             results.append(copy_group(group_client))
     reasons = list(gaps(statuses))
-    if not reasons and (change := census.unrest(before, census.take(clients))):
+    if not reasons and (change := census.why_incomplete(before, census.take(clients))):
         reasons.append(f"some data may not have been copied, because {change}; repeat the command")
-    return Copied.joined(results), reasons
+    return CopyCounts.joined(results), reasons
 
 
 def check_moves(client: AdminClient, *, force: bool) -> None:
     """Raise ClientError, or with `force` warn, if the mirror has only one side of a volume's move."""
-    for evidence in groups.half_moves(client):
+    for evidence in groups.inconsistent_moves(client):
         text = f"only a part of a volume's move or creation was mirrored: {evidence}"
         if not force:
             raise ClientError(f"nothing was promoted, because {text}. Wait for the source, or use --force")
@@ -144,7 +144,7 @@ def promote(client: AdminClient, statuses: GroupStatuses, *, force: bool) -> cha
     to_promote = [group for group, status in reachable.items() if status.is_mirror or status.replaced_by]
     for group in to_promote or [FIRST]:
         try:
-            with groups.named(group, clients):
+            with groups.errors_with_group(group, clients):
                 replies.append(clients[group].promote_mirror(force=force))
         except ClientError as error:
             if not replies:

@@ -49,7 +49,7 @@ from keelfs.raft.image.file import ImageHeader
 Connect = Callable[[str], AbstractContextManager[AdminClient]]
 
 
-class Renewed(NamedTuple):
+class RebuiltMirror(NamedTuple):
     """A rebuilt mirror: the source's index at which it begins, and the path to which the old directory was renamed."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -89,19 +89,19 @@ def create(
     clients = source.each_group()
     _require_one_group(chosen if len(clients) > 1 else ())
     for group, client in clients.items():
-        with groups.named(group, clients):
+        with groups.errors_with_group(group, clients):
             _require_followable(client)
     volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
         mirror_store.take_ownership(own.url, _title(settings), source.volumes(), adopt=own.adopt)
     plan = _Plan(node_directory.begin_restore(data), own, volumes)
-    with node_directory.explained(data):
+    with node_directory.translating_errors(data):
         copy_guard.protect(data)  # the directory may be copied before its first start
     for group, client in list(clients.items())[1:]:
         group_data = group_directory.path(data, group)
         if group_data.exists():  # left by an earlier attempt, whose ID the source already knows
             (group_data / node_directory.UNFINISHED_NAME).touch()
-        with groups.named(group, [group]):
+        with groups.errors_with_group(group, [group]):
             _create(client, group_data, group_directory.settings(settings, group), connect, progress, plan)
     return _create(source, data, settings, connect, progress, plan)
 
@@ -111,7 +111,7 @@ def _title(settings: NodeSettings) -> str:
     return f"{settings.name} at {settings.listen}"
 
 
-def kept_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStore | None:
+def reuse_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStore | None:
     """Reuse a replaced source's store for its new role as a mirror of `owner`. On failure, warn and return None."""
     volumes = owner.volumes()
     if not url or any(url in store_owner.store_urls(volume) for volume in volumes):
@@ -119,7 +119,7 @@ def kept_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStore
     else:
         try:
             with store_errors(f"{url} does not work"), closing(open_store(url)) as store:
-                mirror_store.require_no_other(store, volumes)
+                mirror_store.require_no_other_mirror(store, volumes)
             mirror_store.take_ownership(url, _title(settings), volumes, adopt=True)
         except ClientError as error:
             reason = str(error)
@@ -197,7 +197,7 @@ def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Co
             node_grant.add(owner, settings.name)
         report = changelog_pb2.ReportRequest(
             cluster=cluster,
-            admins=settings.told_admin,
+            admins=settings.admin_address,
             index=status.index if status.is_mirror else newest.last,
             now_ns=newest.now_ns,
             node=NODE + settings.name if settings.tls is not None else "",
@@ -223,7 +223,7 @@ def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Co
         if volumes:
             for _ in keep_only(store, volumes):
                 _checkpoint(store)
-            store.write_anew()
+            store.rewrite_compacted()
 
     file = data.with_name(f".{data.name}.image")
     try:
@@ -240,7 +240,7 @@ def _checkpoint(store: LayeredStore) -> None:
 
 @contextlib.contextmanager
 def _owner(source: AdminClient, connect: Connect) -> Iterator[AdminClient]:
-    """A client for the cluster that owns the data: `source` itself, or the cluster that it mirrors. Raises ClientError."""
+    """Yield a client for the cluster that owns the data: `source`, or the cluster that it mirrors. Raises ClientError."""
     status = source.mirror_status()
     if not status.is_mirror:
         yield source
@@ -257,7 +257,7 @@ def renew(
     progress: Progress = silent,
     own: OwnStore | None = None,
     chosen: Collection[str] = (),
-) -> Renewed:
+) -> RebuiltMirror:
     """Rebuild the mirror in place of a directory that is in use, and rename the old directory.
 
     An existing mirror keeps its store and volumes unless others are given. Raises ClientError. Safe to retry.
@@ -268,7 +268,10 @@ def renew(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
     node_directory.require_original(data, "Rebuilding it would let the source delete data that the original mirror needs")
-    old_ids = {group: node_directory.cluster_id(group_data) for group, group_data in group_directory.chosen(data, None).items()}
+    old_ids = {
+        group: node_directory.cluster_id(group_data)
+        for group, group_data in group_directory.select_directories(data, None).items()
+    }
     new_data = data.with_name(f"{data.name}.new")
     if new_data.exists():
         if not new_data.is_dir() or (any(new_data.iterdir()) and not (new_data / node_directory.UNFINISHED_NAME).exists()):
@@ -276,7 +279,7 @@ def renew(
         shutil.rmtree(new_data)
     with failing_as(f"cannot create {new_data}"):
         new_data.mkdir(0o700)  # create it immediately: in a shared directory, another user could take the name
-    old_mirror = node_directory.mirrored(data)
+    old_mirror = node_directory.mirror_source(data)
     if own is None and old_mirror is not None and old_mirror.store is not None:
         own = OwnStore(old_mirror.store.url, old_mirror.store.only, adopt=True)
     if not chosen and old_mirror is not None:
@@ -298,7 +301,7 @@ def renew(
                     raise
                 forget = command("mirror", "forget", old_ids[group])
                 say(f"the source still keeps data for the old mirror; ask its administrator to run: {forget}")
-    return Renewed(index, aside)
+    return RebuiltMirror(index, aside)
 
 
 def stop(data: Path) -> None:
@@ -307,7 +310,7 @@ def stop(data: Path) -> None:
     if (pid := processes.holder(lock)) is None:
         return
     try:
-        processes.end([lock])
+        processes.stop_holders([lock])
     except PermissionError as error:
         message = f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command"
         raise ClientError(message, exit_code=ExitCode.DENIED) from error

@@ -23,7 +23,7 @@ from typing import Final
 from keelfs.admin.mirror import mirrored_groups
 from keelfs.admin.node import groups
 from keelfs.admin.stores import backup_setup, census, mirror_store, moving, store_owner
-from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier
+from keelfs.admin.stores.mirror_copying import CopyCounts, MirrorCopier
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
@@ -79,7 +79,7 @@ class Switchover:
             self._retry(group, partial(self._hand_over, check_only=True))
         return bool(pending)
 
-    def run(self) -> Copied:
+    def run(self) -> CopyCounts:
         """Take the remaining steps, and return what this call has copied."""
         self.swap_roles()
         self.swap_stores()
@@ -101,7 +101,7 @@ class Switchover:
             with _opened(url) as store:
                 store.probe()
                 if url in urls:
-                    mirror_store.require_no_other(store, volumes)
+                    mirror_store.require_no_other_mirror(store, volumes)
 
     def _keep_for_backups(self) -> None:
         """Mark the objects that are needed by backups from before a restore or a recovery.
@@ -164,13 +164,13 @@ class Switchover:
         elif failures := store_owner.update_records(self._new):  # an earlier attempt may have stopped before this step
             raise ClientError(failures[0])
 
-    def copy_rest(self) -> Copied:
+    def copy_rest(self) -> CopyCounts:
         """Copy the remaining data from the former owner's stores, and stop reading from them.
 
         Mounts first get time to commit the data that they have already uploaded there.
         """
         if not (volumes := self._unfinished()):
-            return Copied()
+            return CopyCounts()
         mounted = {session.volume for client in self._new.each_group().values() for session in client.status().sessions}
         for name in mounted:
             moving.wait_for_mounts(self._new, name, say)
@@ -204,7 +204,7 @@ class Switchover:
         deadline_s = time.monotonic() + self._wait_s
         while True:
             try:
-                with groups.named(group, self._new.each_group()):
+                with groups.errors_with_group(group, self._new.each_group()):
                     return step(self._old.of_group(group), self._new.of_group(group))
             except ClientError as error:
                 if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > deadline_s:
@@ -229,7 +229,7 @@ def _require_swapped(old: AdminClient, new: AdminClient) -> None:
 
 
 def _require_no_moves(_: AdminClient, new: AdminClient) -> None:
-    if moving_volumes := census.take(new.each_group()).astray:
+    if moving_volumes := census.take(new.each_group()).misplaced:
         raise _transient_error(f"volume {min(moving_volumes)} is moving between Raft groups")
 
 
@@ -241,7 +241,7 @@ def _require_protected(old: AdminClient, new: AdminClient, *, index: int) -> Non
         raise _transient_error(f"the former owner does not have all data yet: {reason or 'see `keelfs mirror status` there'}")
 
 
-def _copy(volumes: list[admin_pb2.Volume], client: AdminClient) -> Copied:
+def _copy(volumes: list[admin_pb2.Volume], client: AdminClient) -> CopyCounts:
     sources = {volume.name: _settings(volume).previous_store for volume in volumes}
     with store_errors("copying ended early"), closing(MirrorCopier(client, pace=Pace(0), before=sources)) as copier:
         return copier.once()

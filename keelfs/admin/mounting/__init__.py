@@ -1,1 +1,1 @@
-"""What commands do to the mounts on this machine: hold, upgrade, profile, warm up and unmount them, and install the helper."""
+"""Operations on this machine's mounts: takeover, upgrades, profiling, warm-up, unmounting, and installing the mount helper."""

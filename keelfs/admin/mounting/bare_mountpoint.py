@@ -1,4 +1,4 @@
-"""Keeps programs from writing into a mountpoint while the mount waits for the servers, as it would hide their files."""
+"""Write-protects a mountpoint while the mount waits for the servers. The mount would later hide any files written there."""
 
 from __future__ import annotations
 

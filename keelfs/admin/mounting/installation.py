@@ -44,7 +44,7 @@ def installed_paths() -> list[Path]:
     return [*environment, *(Path(entry).absolute() for entry in modules)]
 
 
-def open_to_others(paths: Iterable[Path]) -> Path | None:
+def find_unsafe_path(paths: Iterable[Path]) -> Path | None:
     """Return a file or directory through which a non-root user could tamper with these absolute paths, or None.
 
     Tampering means changing what a path resolves to, or anything below it. The paths need not exist. Raises OSError.

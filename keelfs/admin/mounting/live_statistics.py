@@ -29,7 +29,7 @@ _BYTES_MAX: Final = 64 << 20  # limits a report or line, because root may be que
 
 
 def report_of(path: Path, timeout_s: float = ANSWER_S) -> MountReport:
-    """The current report of the mount that holds `path`. Raises ClientError."""
+    """Return the current report of the mount that holds `path`. Raises ClientError."""
     with _query(path, {"ask": "report"}, timeout_s) as reply:
         data = reply.read(_BYTES_MAX)
         if not data:
@@ -38,7 +38,7 @@ def report_of(path: Path, timeout_s: float = ANSWER_S) -> MountReport:
 
 
 def recent(path: Path, op_filter: Filter, seconds: float) -> OperationBatch:
-    """The samples of the last `seconds`, with the span that they cover. Raises ClientError."""
+    """Return the samples of the last `seconds`, with the span that they cover. Raises ClientError."""
     operations: list[LoggedOperation] = []
     with _query(path, {"ask": "recent", "seconds": seconds, "filter": op_filter}, ANSWER_S) as reply:
         for batch in _batches(reply):

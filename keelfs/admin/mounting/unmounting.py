@@ -47,7 +47,7 @@ class StoringReport(NamedTuple):
         return self.done and not self.failed
 
 
-def holders(device: str) -> list[str]:
+def remaining_mounts(device: str) -> list[str]:
     """Describe where a device (major:minor) is still mounted.
 
     Lists the paths in this mount namespace, and one path and process for each other namespace that this user may inspect.
@@ -148,7 +148,7 @@ def _statuses(mountpoint: Path) -> Iterator[StoringReport]:
 
 def _is_mounted_elsewhere(pid: int, mountpoint: Path, device: str) -> bool:
     """Return whether other mounts of the volume keep the process running, and if so, list them for the user."""
-    locations = holders(device)
+    locations = remaining_mounts(device)
     if locations:
         say(f"all data is stored; process {pid} continues, because the volume is still mounted on {'; '.join(locations)}")
     return bool(locations)

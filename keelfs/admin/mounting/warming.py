@@ -140,7 +140,7 @@ def find_files(paths: Iterable[str], report: WarmupReport) -> Iterator[WarmupFil
                 report.fail(path, error.strerror or str(error))
 
 
-def divided(files: Iterable[WarmupFile], part: Part, *, by_piece: bool) -> list[WarmupFile]:
+def files_of_part(files: Iterable[WarmupFile], part: Part, *, by_piece: bool) -> list[WarmupFile]:
     """Return the files of one part.
 
     With `by_piece`, large files are split among all parts. Otherwise a file belongs to the part that owns its first piece.

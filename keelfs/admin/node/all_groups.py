@@ -151,7 +151,7 @@ def ask_leaders(
 
 
 def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_pb2.Volume]]:
-    """The volumes of the groups that answer. Raises ClientError if none does."""
+    """Return the volumes of the groups that answer. Raises ClientError if none does."""
     try:
         with connect(addresses) as client:
             groups = list(client.copied_groups().groups)

@@ -27,7 +27,7 @@ class CaUse(NamedTuple):
 
 
 def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
-    """The nodes and sessions that use each CA. Empty without TLS."""
+    """Return the nodes and sessions that use each CA. Empty without TLS."""
     nodes = sorted({status.name or "single": status for status in replies if status.ca}.items())
     sessions: Counter[str] = Counter()
     for _, status in nodes:
@@ -45,13 +45,13 @@ def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
     )
 
 
-def urgent(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+def urgent_problems(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """Return a problem for each node whose certificate expires within days."""
     return _node_problems([status for status in replies if _is_urgent(status)])
 
 
 def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """The warnings about certificates that expire within months, but are not urgent."""
+    """Return warnings about certificates that expire within months, but are not urgent."""
     return _node_problems([status for status in replies if not _is_urgent(status)]) + _session_problems(replies)
 
 

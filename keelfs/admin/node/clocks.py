@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 SKEW_MAX_S: Final = 60.0
 
 
-def wrong(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
+def skew_problems(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
     """Return a problem for each node whose clock disagrees with most other clocks.
 
     `ahead_s` is each node's offset from this machine's clock. That clock also has a vote, and wins a tie.
@@ -38,7 +38,7 @@ def wrong(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
 
 
 def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """A warning for each node whose clock has jumped."""
+    """Return a warning for each node whose clock has jumped."""
     return tuple(
         Problem(
             ProblemKind.CLOCK_JUMPED,

@@ -6,7 +6,7 @@ of an unhealthy cluster may disagree. Rules:
 - A node is the leader if it claims to be, and no other responding node claims to lead in a higher term.
 - A node is identified by its incarnation, regardless of the address at which it responds.
 
-`look` queries the nodes of one Raft group, and `look_at_groups` those of all. health.py judges the result.
+`query_group` queries the nodes of one Raft group, and `query_all_groups` those of all. health.py judges the result.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class ClusterView:
     group: int = 0  # 0 in a cluster with a single group
     catalog_behind_ms: int = 0
     mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()  # this group's mirrors; without a leader, as last logged
-    others: tuple[ClusterView, ...] = ()  # the other groups; set by `look_at_groups` in the first group's view
+    others: tuple[ClusterView, ...] = ()  # the other groups; set by `query_all_groups` in the first group's view
     listed: tuple[admin_pb2.RaftGroup, ...] = ()  # all groups with their addresses; set together with `others`
     silent_at: tuple[str, ...] = ()  # the addresses that were tried, if no node responded
     moved: tuple[str, ...] = ()  # nodes whose registered addresses differ from their actual ones in `nodes`
@@ -136,7 +136,7 @@ class ClusterView:
         return len(self.voters) // 2 + 1
 
     @property
-    def together(self) -> int:
+    def reachable_voters(self) -> int:
         """The number of voters that the leader reaches, including itself."""
         return sum(node.reachable for node in self.voters) if self.leader else 0
 
@@ -150,12 +150,12 @@ class _Answer(NamedTuple):
     received_s: float = 0.0  # when the status arrived, by this machine's clock
 
 
-def silence(addresses: Sequence[str], group: int = 0) -> ClusterView:
+def unreachable_view(addresses: Sequence[str], group: int = 0) -> ClusterView:
     """Return the view of a group in which no node responds at these addresses."""
     return ClusterView("", "", 0, (), group=group, silent_at=tuple(addresses))
 
 
-def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManager[AdminClient]]) -> ClusterView:
+def query_group(addresses: Sequence[str], connect: Callable[[str], AbstractContextManager[AdminClient]]) -> ClusterView:
     """Query all members of the Raft group at these admin addresses, and return its view.
 
     Raises ClientError if no node responds, with the exit code DENIED if the credentials were refused.
@@ -173,24 +173,23 @@ def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManag
         for _ in range(_ROUNDS_MAX):
             missing = {member.admin for member in membership.members} - answers.keys()
             answers |= ask(sorted(missing))
-            membership = (
-                _best_membership(answers) or membership
-            )  # a newly queried node may be the leader, and know more members
+            # A newly queried node may be the leader, and know more members.
+            membership = _best_membership(answers) or membership
     return _view(membership, answers)
 
 
-def look_at_groups(
+def query_all_groups(
     addresses: Sequence[str],
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Sequence[admin_pb2.RaftGroup] = (),
 ) -> ClusterView:
     """Return the view of all Raft groups. `known` is an earlier view's `listed`. Raises ClientError if no group responds."""
     try:
-        initial_view = look(addresses, connect)
+        initial_view = query_group(addresses, connect)
     except ClientError as error:
         if error.exit_code == ExitCode.DENIED or not (listed := all_groups.find_others(addresses, connect, known)):
             raise
-        initial_view = silence(addresses, FIRST)
+        initial_view = unreachable_view(addresses, FIRST)
     else:
         answering = [node.admin for node in initial_view.nodes if node.answers]
         if not initial_view.group or not (listed := all_groups.find(answering, connect, known) or list(known)):
@@ -200,9 +199,9 @@ def look_at_groups(
         if group.number == initial_view.group and (initial_view.nodes or set(group.admin) <= set(addresses)):
             return initial_view
         with contextlib.suppress(ClientError):
-            if (view := look(group.admin, connect)).group == group.number:
+            if (view := query_group(group.admin, connect)).group == group.number:
                 return view
-        return silence(group.admin, group.number)
+        return unreachable_view(group.admin, group.number)
 
     with ThreadPoolExecutor(len(listed), "groups") as pool:
         first, *others = pool.map(view_of_group, listed)

@@ -17,7 +17,7 @@ _recent_ports: Final[deque[int]] = deque(maxlen=1000)
 
 
 def free_port_pair() -> int:
-    """A free loopback port whose next port is free too."""
+    """Return a free loopback port whose next port is free too."""
     return free_ports(1, 2)[0]
 
 

@@ -36,8 +36,8 @@ def path(data: Path, group: int) -> Path:
     return data if group == FIRST else data / GROUPS / str(group)
 
 
-def further(data: Path) -> list[int]:
-    """The groups, besides the first, that have a directory here. Raises OSError."""
+def additional_groups(data: Path) -> list[int]:
+    """Return the numbers of the groups, other than the first, that have a directory here. Raises OSError."""
     try:
         names = os.listdir(data / GROUPS)
     except (FileNotFoundError, NotADirectoryError):
@@ -45,14 +45,16 @@ def further(data: Path) -> list[int]:
     return sorted(int(name) for name in names if name.isascii() and name.isdigit() and int(name) > FIRST)
 
 
-def chosen(data: Path, group: int | None) -> dict[int, Path]:
+def select_directories(data: Path, group: int | None) -> dict[int, Path]:
     """Return the directory of `group`, or if it is None, all nonempty group directories with the first group last.
 
     Raises ClientError and OSError.
     """
     if group is None:
-        return {number: path(data, number) for number in further(data) if os.listdir(path(data, number))} | {FIRST: data}
-    if group != FIRST and group not in further(data):
+        return {number: path(data, number) for number in additional_groups(data) if os.listdir(path(data, number))} | {
+            FIRST: data
+        }
+    if group != FIRST and group not in additional_groups(data):
         raise ClientError(f"{data} has no data of Raft group {group}; use one of its nodes", exit_code=ExitCode.USAGE)
     return {group: path(data, group)}
 
@@ -100,7 +102,7 @@ def set_aside(data: Path, group: int) -> Path:
     return aside
 
 
-def wanted(data: Path) -> int:
+def requested_count(data: Path) -> int:
     """Return the number of groups that the node should create, or 0 if no request is pending. Raises OSError."""
     try:
         return int((data / _WANTED).read_text())
@@ -108,8 +110,8 @@ def wanted(data: Path) -> int:
         return 0
 
 
-def want(data: Path, count: int) -> None:
-    """Record how many Raft groups are wanted. Raises OSError."""
+def request_groups(data: Path, count: int) -> None:
+    """Record that the node should create `count` Raft groups. A count below 2 clears the request. Raises OSError."""
     if count > 1:
         _write(data / _WANTED, f"{count}\n")
     else:

@@ -74,7 +74,7 @@ class ClusterLayout:
     def role(self, group: int) -> bool | None:
         """Whether this node should vote in the group; None if it should not be a member."""
         name = next((member.name for member in self.members if member.incarnation == self.incarnation), "")
-        return group_rules.wanted(self.nodes(group), self.roles).get(name) if group in self.groups else None
+        return group_rules.desired_members(self.nodes(group), self.roles).get(name) if group in self.groups else None
 
 
 class FirstGroup(Protocol):
@@ -85,12 +85,12 @@ class FirstGroup(Protocol):
     layout: ClusterLayout  # it may be stale
 
     def confirmed(self) -> ClusterLayout:
-        """The layout, with every change that was acknowledged before the call. Raises ClientError."""
+        """Return the layout, with every change that was acknowledged before the call. Raises ClientError."""
 
 
 def client_of(settings: NodeSettings, addresses: str | Sequence[str]) -> AdminClient:
     """Return a client that uses the node's own certificate and does not wait for elections. Raises ClientError."""
-    tls = ClientTlsFiles.given(settings.tls_ca, settings.tls_cert, settings.tls_key)
+    tls = ClientTlsFiles.from_options(settings.tls_ca, settings.tls_cert, settings.tls_key)
     return AdminClient(addresses, _CALL_TIMEOUT_S, tls=tls, insecure=settings.insecure, hurried=True)
 
 
@@ -98,7 +98,7 @@ class GroupKeeper(threading.Thread):
     """The thread that reconciles one Raft group. It runs until `ending` is set, and leaves the server running.
 
     `process` is None for the first group, for which only the leadership is managed. `is_starting` is true until the first
-    attempt to start the server has finished. `is_missed` means that the group may have a leader that cannot count on this
+    attempt to start the server has finished. `is_vote_missing` means that the group may have a leader that cannot count on this
     node's vote.
     """
 
@@ -106,7 +106,7 @@ class GroupKeeper(threading.Thread):
         super().__init__(name=f"group {group}", daemon=True)
         self.process: Final = process
         self.is_starting = process is not None
-        self.is_missed = process is not None and bool(first.settings.peer)
+        self.is_vote_missing = process is not None and bool(first.settings.peer)
         self._next_vote_check_s = 0.0
         self._last_leader = ""
         self._first = first
@@ -116,7 +116,7 @@ class GroupKeeper(threading.Thread):
         self._directory = group_directory.path(first.data, group)
         self._handover = group_rules.LeaderHandover(group)
         self._departures = group_rules.Departures()
-        self._local_client = client_of(self._settings, self._settings.told_admin)
+        self._local_client = client_of(self._settings, self._settings.admin_address)
 
     def run(self) -> None:
         """Keep the group running, and watch its vote in a second thread so that neither delays the other."""
@@ -136,7 +136,7 @@ class GroupKeeper(threading.Thread):
                 except (ClientError, OSError) as error:
                     error_text = str(error)
                 except Exception:
-                    _log.exception("a bug has interrupted the care of a Raft group", group=self._group)
+                    _log.exception("unexpected error while reconciling a Raft group", group=self._group)
                 self.is_starting = False
                 if is_settled:
                     logged_error, settled_s = "", time.monotonic()
@@ -153,12 +153,12 @@ class GroupKeeper(threading.Thread):
             layout = self._first.layout
             if layout.role(self._group) and time.monotonic() >= self._next_vote_check_s:
                 try:
-                    self.is_missed = not group_rules.counts(self._settings.name, self._leader_view(layout))
-                    self._next_vote_check_s = 0.0 if self.is_missed else time.monotonic() + _VOTE_RECHECK_S
+                    self.is_vote_missing = not group_rules.counts_for_quorum(self._settings.name, self._leader_view(layout))
+                    self._next_vote_check_s = 0.0 if self.is_vote_missing else time.monotonic() + _VOTE_RECHECK_S
                 except ClientError:
-                    self.is_missed = False  # a lost group must not take the others out of service
+                    self.is_vote_missing = False  # a lost group must not take the others out of service
                 except Exception:
-                    _log.exception("a bug has interrupted the check of this node's vote", group=self._group)
+                    _log.exception("unexpected error while checking this node's vote", group=self._group)
             self._ending.wait(POLL_S)
 
     def _step(self) -> bool:
@@ -179,7 +179,7 @@ class GroupKeeper(threading.Thread):
             return True
         local_view = self._local_client.members()
         self._last_leader = local_view.leader
-        if moved := group_rules.moved(self._group, self._first.layout.members, local_view):
+        if moved := group_rules.moved_peers(self._group, self._first.layout.members, local_view):
             self._local_client.introduce(moved)
         if self.process is not None and self._group in self._first.layout.groups and not self._keep_members(local_view):
             return False
@@ -188,8 +188,9 @@ class GroupKeeper(threading.Thread):
         return True
 
     def _has_data(self) -> bool:
-        """Whether the group's directory has complete data. A directory that is only prepared for joining has no log
-        or state.
+        """Return whether the group's directory has complete data.
+
+        A directory that is only prepared for joining does not count: it has neither a log nor a state.
         """
         is_used = any((self._directory / name).exists() for name in (WAL_NAME, STATE_NAME))
         is_complete = not (self._directory / node_directory.UNFINISHED_NAME).exists()
@@ -210,7 +211,7 @@ class GroupKeeper(threading.Thread):
         elif is_new and not layout.is_mirror and layout.groups[self._group].founder == layout.incarnation:
             make_directory(self._directory if self._settings.peer else self._directory / STATE_NAME, strict=True)
             if self._settings.peer:
-                node_directory.found(self._directory, self._settings)
+                node_directory.found_new_cluster(self._directory, self._settings)
         elif is_alone:
             restore = command("backup", "restore", "STORE", "--data", data, "--group", self._group)
             raise ClientError(f"{self._directory} has no data; bring it back, or stop the server and run: {restore}")

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
 from keelfs.admin.node import group_directory, node_settings
-from keelfs.admin.node.processes import confirmed_holder, end, holder
+from keelfs.admin.node.processes import confirmed_holder, holder, stop_holders
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ServerExitCode
@@ -84,7 +84,7 @@ class GroupProcess:
         if self._child is not None:
             if (code := self._child.poll()) is None:
                 return True
-            _log.warning("the server of a Raft group has ended; restarting it", group=self._group, exit_code=code)
+            _log.warning("the server of a Raft group has exited; restarting it", group=self._group, exit_code=code)
             self._child = None
             self._start_later()
             return False  # let the caller record the failure first, because a restart may take long
@@ -99,9 +99,9 @@ class GroupProcess:
             file = group_directory.command_file(self._data, self._group)
             if not file.exists() or file.read_text() != self._command:
                 _log.info("restarting the server of a Raft group with this release and these options", group=self._group)
-                end([self._lock])
+                stop_holders([self._lock])
                 return False
-            _log.info("the server of a Raft group runs already", group=self._group, process=pid)
+            _log.info("the server of a Raft group is already running", group=self._group, process=pid)
             self._adopted = pid
         return True
 
@@ -121,7 +121,7 @@ class GroupProcess:
                 reason = (
                     f"it needs the ports of the first group plus {PORTS * (self._group - FIRST)}, also for metrics: {reason}"
                 )
-            _log.error("the server of a Raft group does not start; retrying", group=self._group, reason=reason)
+            _log.error("the server of a Raft group failed to start; retrying", group=self._group, reason=reason)
 
     def _start_later(self) -> None:
         if time.monotonic() - self._started_s > _SETTLED_S:
@@ -138,7 +138,7 @@ class GroupProcess:
     def stop(self) -> None:
         """Stop the server, and wait until it has exited. Raises ClientError, OSError."""
         self.interrupt()
-        end([self._lock])
+        stop_holders([self._lock])
         if self._child is not None:
             self._child.wait()
             self._child = None

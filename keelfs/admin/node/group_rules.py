@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node.joining import CLOSE, find
+from keelfs.admin.node.joining import PROMOTION_LAG_MAX, find
 from keelfs.base.retry import RetryPolicy
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
@@ -37,7 +37,7 @@ DEPARTED_S: Final = 3600.0
 _STEADY: Final = RetryPolicy(STEADY_S, CHOSEN_S)
 
 
-def wanted(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool]:
+def desired_members(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool]:
     """Return the desired members of a group with these `nodes`, mapped to whether each votes.
 
     `first` is the same mapping for the first group.
@@ -51,8 +51,10 @@ def surplus(nodes: Sequence[str], first: Mapping[str, bool], leader_view: admin_
     `leader_view` is the membership as the group's leader sees it. A voter that should not vote is also removed, and rejoins as
     a learner.
     """
-    desired = wanted(nodes, first)
-    healthy = {member.name for member in leader_view.members if member.voter and member.reachable and member.lag <= CLOSE}
+    desired = desired_members(nodes, first)
+    healthy = {
+        member.name for member in leader_view.members if member.voter and member.reachable and member.lag <= PROMOTION_LAG_MAX
+    }
     is_complete = healthy >= {*nodes, *(name for name, votes in desired.items() if votes)}
     for member in sorted(leader_view.members, key=lambda member: member.name == leader_view.leader):
         if is_complete and member.name in first and (member.name not in desired or member.voter > desired[member.name]):
@@ -60,7 +62,7 @@ def surplus(nodes: Sequence[str], first: Mapping[str, bool], leader_view: admin_
     return ""
 
 
-def moved(group: int, first: Sequence[Member], local_view: admin_pb2.MembersReply) -> dict[str, str]:
+def moved_peers(group: int, first: Sequence[Member], local_view: admin_pb2.MembersReply) -> dict[str, str]:
     """Return the new peer address of each unreachable member that the first group knows at a different address."""
     peers = {member.name: shifted(member.peer, FIRST, group) for member in first}
     return {
@@ -70,7 +72,7 @@ def moved(group: int, first: Sequence[Member], local_view: admin_pb2.MembersRepl
     }
 
 
-def counts(name: str, leader_view: admin_pb2.MembersReply) -> bool:
+def counts_for_quorum(name: str, leader_view: admin_pb2.MembersReply) -> bool:
     """Whether the node counts for the group's majority, as its leader sees it."""
     member = find(leader_view, name)
     return member is not None and member.voter and member.reachable and member.lag <= LAG_MAX and not member.HasField("image")
@@ -94,7 +96,7 @@ class Departures:
 
 
 def preferred(group: int, reply: admin_pb2.MembersReply) -> str:
-    """The node that should lead; "" if no voter is known."""
+    """Return the name of the node that should lead, or "" if no voter is known."""
     voters = sorted(member.name for member in reply.members if member.voter)
     return voters[(group - 1) % len(voters)] if voters else ""
 
@@ -122,8 +124,8 @@ class LeaderHandover:
         if (
             successor is None
             or successor.name == reply.name
-            or not counts(successor.name, reply)
-            or successor.lag > CLOSE
+            or not counts_for_quorum(successor.name, reply)
+            or successor.lag > PROMOTION_LAG_MAX
             or successor.unfit
         ):
             self._steady_since_s = None

@@ -59,19 +59,19 @@ class GroupServers:
         self._is_clean_stop = False
 
     @property
-    def has_further(self) -> bool:
+    def has_additional_groups(self) -> bool:
         """Whether the node has additional groups, or has been asked to create some."""
-        return bool(group_directory.further(self.data) or group_directory.wanted(self.data))
+        return bool(group_directory.additional_groups(self.data) or group_directory.requested_count(self.data))
 
-    def is_missed(self) -> bool:
-        """Return whether an additional group with a leader may lack this node's vote. Only valid inside `beside`."""
+    def is_vote_missing(self) -> bool:
+        """Return whether an additional group with a leader may lack this node's vote. Only valid inside `supervising`."""
         layout = self._layout()  # read it afresh, or a new voter would seem ready until the next poll
         return any(
-            group not in self._keepers or self._keepers[group].is_missed for group in layout.groups if layout.role(group)
+            group not in self._keepers or self._keepers[group].is_vote_missing for group in layout.groups if layout.role(group)
         )
 
     @contextlib.asynccontextmanager
-    async def beside(self, server: Server) -> AsyncIterator[None]:
+    async def supervising(self, server: Server) -> AsyncIterator[None]:
         """Keep the other groups running while `server` runs. Call `close` afterwards."""
         self._server, self._loop = server, asyncio.get_running_loop()
         async with BackgroundTasks() as tasks:
@@ -99,8 +99,8 @@ class GroupServers:
 
     async def _watch(self) -> None:
         # Start with the groups on disk, because the state lacks the newest groups until the first group has a leader again.
-        numbers = set(group_directory.further(self.data))
-        requested_count = group_directory.wanted(self.data)
+        numbers = set(group_directory.additional_groups(self.data))
+        requested_count = group_directory.requested_count(self.data)
         logged_error = ""
         deadline_s = self._loop.time() + _READY_S
         while True:
@@ -122,7 +122,7 @@ class GroupServers:
                     _log.error("the other Raft groups cannot be started", reason=logged_error)
             is_starting = is_creating or any(keeper.is_starting for keeper in self._keepers.values())
             if self._ready is not None and (not is_starting or self._loop.time() > deadline_s):
-                self._ready.tell()
+                self._ready.report_ready()
                 self._ready = None
             await asyncio.sleep(_POLL_S)
 
@@ -143,9 +143,9 @@ class GroupServers:
         from keelfs.admin.node import groups
         from keelfs.admin.node.group_keeper import client_of
 
-        with contextlib.closing(client_of(self.settings, self.settings.told_admin)) as client:
+        with contextlib.closing(client_of(self.settings, self.settings.admin_address)) as client:
             groups.add_up_to(client, count)
-        group_directory.want(self.data, 0)
+        group_directory.request_groups(self.data, 0)
 
     def _layout(self) -> ClusterLayout:
         from keelfs.admin.node.group_keeper import ClusterLayout

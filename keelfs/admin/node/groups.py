@@ -30,13 +30,13 @@ _REPORT_S: Final = 10.0
 _CONNECT_S: Final = 0.3
 
 
-def chosen(client: AdminClient, group: int | None) -> dict[int, AdminClient]:
+def select_clients(client: AdminClient, group: int | None) -> dict[int, AdminClient]:
     """Return a client for `group`, or for every group if it is None. Raises ClientError."""
     return client.each_group() if group is None else {group: client.of_group(group)}
 
 
 @contextlib.contextmanager
-def named(group: int, all_groups: Collection[int]) -> Iterator[None]:
+def errors_with_group(group: int, all_groups: Collection[int]) -> Iterator[None]:
     """Prefix any ClientError with the group's number, unless the first group is the only one."""
     try:
         yield
@@ -148,7 +148,7 @@ def _first_obstacle(client: AdminClient, group: int | None, node: str, *, is_mir
 def _membership_gap(nodes: Sequence[str], first: admin_pb2.MembersReply, group_view: admin_pb2.MembersReply, node: str) -> str:
     roles = {peer.name: peer.voter for peer in first.members}
     awaited = {peer.name for peer in first.members if peer.reachable and node in ("", peer.name)}
-    for name, votes in group_rules.wanted(nodes, roles).items():
+    for name, votes in group_rules.desired_members(nodes, roles).items():
         member = joining.find(group_view, name)
         if name in awaited and (member is None or not member.reachable):
             return f"node {name} has not joined"
@@ -158,7 +158,7 @@ def _membership_gap(nodes: Sequence[str], first: admin_pb2.MembersReply, group_v
     return leaving and f"node {leaving} has not left"
 
 
-def with_member(client: AdminClient, name: str) -> dict[int, AdminClient]:
+def groups_with_member(client: AdminClient, name: str) -> dict[int, AdminClient]:
     """Return clients for the additional groups that have this member, or that do not respond. Raises ClientError."""
     clients = {number: group_client for number, group_client in client.each_group().items() if number != FIRST}
     for number, group_client in list(clients.items()):
@@ -168,7 +168,7 @@ def with_member(client: AdminClient, name: str) -> dict[int, AdminClient]:
     return clients
 
 
-def require_not_last(clients: Mapping[int, AdminClient], name: str) -> None:
+def require_other_voter(clients: Mapping[int, AdminClient], name: str) -> None:
     """Check that none of these groups has the node as its only voter. Raises ClientError."""
     for number, client in clients.items():
         try:
@@ -211,7 +211,7 @@ def _remove(client: AdminClient, name: str, *, force: bool) -> None:
         time.sleep(_POLL_S)
 
 
-def half_moves(client: AdminClient) -> Iterator[str]:
+def inconsistent_moves(client: AdminClient) -> Iterator[str]:
     """Yield evidence that the groups disagree about a move, as a mirror's groups may. Unresponsive groups are skipped."""
     owners: dict[int, int] = {}
     clients = client.each_group()
@@ -250,7 +250,7 @@ def drain(client: AdminClient, group: int, notify: Callable[[str], None]) -> Non
 
 
 def _move_all(client: AdminClient, group: int, notify: Callable[[str], None]) -> None:
-    from keelfs.metaserver.groups.original import burden  # imports much of the server
+    from keelfs.metaserver.groups.original import load_rank  # imports much of the server
 
     source = client.of_group(group)
     failures = []
@@ -265,7 +265,7 @@ def _move_all(client: AdminClient, group: int, notify: Callable[[str], None]) ->
             status = client.move_status(volume.name)
             if status.group == group:
                 # If the volume is already moving, keep its destination.
-                target = relocation.destination(status) or min(candidates, key=burden).number
+                target = relocation.destination(status) or min(candidates, key=load_rank).number
                 notify(f"moving volume {volume.name} to Raft group {target}")
                 relocation.move(client, volume.name, target, notify)
         except ClientError as error:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.node import all_groups, certificate_use, clocks, mirror_health, protection
 from keelfs.admin.node.cluster_view import ClusterView, NodeView
-from keelfs.admin.node.problems import OF_NODES, Level, Problem, ProblemKind
+from keelfs.admin.node.problems import NODE_NOTES, Level, Problem, ProblemKind
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import age_text, duration_text
 from keelfs.core.cluster.catalog import FIRST
@@ -70,7 +70,7 @@ class HealthVerdict(NamedTuple):
     def note_on(self, node: str) -> str:
         """The worst finding about a node in a few words, for its row in a table; empty if there is none."""
         kinds = (finding.kind for finding in (*self.problems, *self.warnings) if finding.subject == node)
-        return next((OF_NODES[kind] for kind in kinds if kind in OF_NODES), "")
+        return next((NODE_NOTES[kind] for kind in kinds if kind in NODE_NOTES), "")
 
 
 def is_outage(problem: Problem) -> bool:
@@ -112,8 +112,8 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
             _without_vote(node.name) for node in view.nodes if not node.voter and node.answers and _is_healthy(node, view)
         ]
     statuses = list(view.statuses.values())
-    yield from certificate_use.urgent(statuses)
-    yield from clocks.wrong(view.clocks_ahead_s)
+    yield from certificate_use.urgent_problems(statuses)
+    yield from clocks.skew_problems(view.clocks_ahead_s)
     yield from _as_warnings([*certificate_use.warnings(statuses), *clocks.jumps(statuses), *stall_warnings(statuses)])
     if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
         text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
@@ -229,10 +229,10 @@ def _quorum_findings(view: ClusterView) -> Iterator[Problem]:
     elif not view.leader:
         text = f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}"
         yield Problem(ProblemKind.NO_LEADER, "", text, advice, Level.DOWN)
-    elif view.together < view.quorum:
-        text = f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}"
+    elif view.reachable_voters < view.quorum:
+        text = f"the leader {view.leader} reaches {view.reachable_voters} of {voters} voters, {needed}"
         yield Problem(ProblemKind.NO_MAJORITY, "", text, advice, Level.DOWN)
-    elif (writable := view.together - len(hanging)) < view.quorum:
+    elif (writable := view.reachable_voters - len(hanging)) < view.quorum:
         text = f"{writable} of {voters} voters can write their log, {needed}"
         yield Problem(ProblemKind.NO_MAJORITY, "", text, f"check the disk of {' and '.join(hanging)}", Level.DOWN)
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
 
-CLOSE: Final = 1000  # the largest lag, in entries, at which promotion is requested; the leader decides
-UNKNOWN_S: Final = 2.0  # how long the responding node may take to learn of a new member
+PROMOTION_LAG_MAX: Final = 1000  # the largest lag, in entries, at which promotion is requested; the leader decides
+MEMBER_VISIBLE_S: Final = 2.0  # how long the responding node may take to learn of a new member
 _POLL_S: Final = 0.2
 _REPORT_S: Final = 30.0
 _RETRYABLE: Final = (errno.EAGAIN, errno.EBUSY)
@@ -54,7 +54,9 @@ def add_member(leader: AdminClient, directory: Path, settings: NodeSettings) -> 
     if existing is not None and existing.incarnation == identity.node_id:
         return
     try:
-        leader.add_member(settings.name, identity.node_id, settings.told_peer, settings.told_client, settings.told_admin)
+        leader.add_member(
+            settings.name, identity.node_id, settings.peer_address, settings.client_address, settings.admin_address
+        )
     except ClientError as error:
         if error.exit_code == ExitCode.UNAVAILABLE:
             raise ClientError(
@@ -62,7 +64,7 @@ def add_member(leader: AdminClient, directory: Path, settings: NodeSettings) -> 
                 exit_code=error.exit_code,
             ) from error
         if is_new:
-            node_directory.forget(directory)
+            node_directory.undo_join(directory)
         raise
 
 
@@ -78,7 +80,7 @@ def promote(
     """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after `timeout_s`
     without progress."""
     deadline_s = clock() + timeout_s
-    known_by_s = clock() + UNKNOWN_S
+    known_by_s = clock() + MEMBER_VISIBLE_S
     reported_kind, reported_s = "", 0.0
     image, least_lag = None, math.inf
     while True:
@@ -95,7 +97,7 @@ def promote(
         obstacle = f"node {name} is not connected yet; start its server if it is not running"
         if member.reachable:
             obstacle = f"node {name} lacks {member.lag} entries"
-            if member.lag <= CLOSE:
+            if member.lag <= PROMOTION_LAG_MAX:
                 try:
                     leader.promote_member(name)
                     return

@@ -1,4 +1,4 @@
-"""The servers that `keelfs up` runs in a directory, and its layout. Ports are chosen once, so that URLs stay the same.
+"""The servers and the directory layout of `keelfs up`. Ports are chosen once, so that URLs stay the same.
 
 DIR/objects/        file data of the volume `main`
 DIR/up.path         the path of DIR itself, which the volume and the settings of the nodes contain
@@ -54,7 +54,7 @@ FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 SIZES: Final = (1, 3, 5)
 CLIENT: Final = "admin"
-ENDING_S: Final = 2.0  # how long a process takes to exit after its file system was unmounted
+EXIT_WAIT_S: Final = 2.0  # how long a process takes to exit after its file system was unmounted
 _HOSTS: Final = ("127.0.0.1", "localhost")
 
 
@@ -246,7 +246,7 @@ def prepare(local_plan: LocalPlan) -> None:
 def locked(directory: Path) -> Iterator[None]:
     """Lock the directory for this process. Raises ClientError if another process keeps the lock.
 
-    This waits up to ENDING_S, because the previous holder may still be exiting after an unmount.
+    This waits up to EXIT_WAIT_S, because the previous holder may still be exiting after an unmount.
     """
     path = directory / "up.lock"
     try:
@@ -255,7 +255,7 @@ def locked(directory: Path) -> Iterator[None]:
     except OSError as error:
         raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
     try:
-        deadline_s = time.monotonic() + ENDING_S
+        deadline_s = time.monotonic() + EXIT_WAIT_S
         while not try_lock(fd):
             if time.monotonic() > deadline_s:
                 raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
@@ -275,7 +275,7 @@ def running(local_plan: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> 
 
 def group_servers(data: Path) -> dict[Path, int]:
     """Return the process IDs of a node's additional Raft groups, by data directory."""
-    directories = [group_directory.path(data, group) for group in group_directory.further(data)]
+    directories = [group_directory.path(data, group) for group in group_directory.additional_groups(data)]
     return {path: pid for path in directories if (pid := holder(group_directory.lock(path))) is not None}
 
 

@@ -1,6 +1,6 @@
 """Offline steps that make a data directory a cluster node: founding, joining, restoring an image, recovering a survivor.
 
-raft (founding.py, survivor.py) and the store perform the steps. This module orders them so that the same command can be
+The modules in raft/offline and the store perform the steps. This module orders them so that the same command can be
 repeated after a crash or a refusal, and turns errors into messages for users.
 
 - `node.json` is written before the step that turns the directory into a node, and removed when that step is refused.
@@ -42,7 +42,7 @@ from keelfs.raft.image.file import ImageDamaged, ImageHeader, ImageReader
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
-from keelfs.raft.log.base import is_of_node
+from keelfs.raft.log.base import is_cluster_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
 from keelfs.raft.log.identity import NodeIdentity
@@ -66,7 +66,7 @@ _UNIT_DIRECTORY: Final = Path("/var/lib/keelfs")
 def is_node(directory: Path) -> bool:
     """Whether the directory belongs to a node with a name and addresses, unlike an empty one or a single server's."""
     try:
-        return is_of_node(RealDisk(), os.fspath(directory))
+        return is_cluster_node(RealDisk(), os.fspath(directory))
     except (LogCorrupt, OSError):  # the error is reported when the log is opened
         return os.path.exists(directory / BASE_NAME)
 
@@ -122,7 +122,7 @@ def require_original(directory: Path, danger: str) -> None:
     `danger` is a sentence for the error message that says what would go wrong.
     """
     parent = Path(os.path.abspath(directory)).parent
-    with explained(directory):
+    with translating_errors(directory):
         for path in (directory, parent.parent) if parent.name == group_directory.GROUPS else (directory,):
             if copy_guard.is_copy(path):
                 raise ClientError(copy_guard.refusal(path, danger=danger), exit_code=ExitCode.USAGE)
@@ -133,9 +133,9 @@ def check_settings(directory: Path, settings: NodeSettings) -> None:
     try:
         advertised = replace(
             settings,
-            advertise_client=settings.told_client,
-            advertise_admin=settings.told_admin,
-            advertise_peer=settings.told_peer,
+            advertise_client=settings.client_address,
+            advertise_admin=settings.admin_address,
+            advertise_peer=settings.peer_address,
         )
         config_of(directory, advertised).validate()
     except ServerError as error:
@@ -171,18 +171,18 @@ def config_of(directory: Path, settings: NodeSettings) -> ServerConfig:
     )
 
 
-def found(directory: Path, settings: NodeSettings) -> Membership:
+def found_new_cluster(directory: Path, settings: NodeSettings) -> Membership:
     """Make the directory the first node of a new cluster. The directory of a single server keeps its volumes and its Raft
     groups. Raises ClientError."""
     check_settings(directory, settings)
     _require_no_node(directory)
-    with explained(directory), _with_settings(directory, settings):
+    with translating_errors(directory), _with_settings(directory, settings):
         if state_index(directory):
             asyncio.run(_bring_up_to_date(directory))
-        for group, group_data in group_directory.chosen(directory, None).items():
+        for group, group_data in group_directory.select_directories(directory, None).items():
             if group_data != directory and not is_node(group_data):
-                found(group_data, group_directory.settings(settings, group))
-        return _found(directory, settings, state_index(directory))
+                found_new_cluster(group_data, group_directory.settings(settings, group))
+        return _found_at_index(directory, settings, state_index(directory))
 
 
 async def _bring_up_to_date(directory: Path) -> None:
@@ -192,7 +192,7 @@ async def _bring_up_to_date(directory: Path) -> None:
             store.checkpoint()
 
 
-def _found(directory: Path, settings: NodeSettings, index: int, term: int = FIRST_TERM) -> Membership:
+def _found_at_index(directory: Path, settings: NodeSettings, index: int, term: int = FIRST_TERM) -> Membership:
     disk = RealDisk()
     path = os.fspath(directory)
     disk.make_directory(path)
@@ -203,11 +203,11 @@ def _found(directory: Path, settings: NodeSettings, index: int, term: int = FIRS
 def join(directory: Path, settings: NodeSettings, cluster_id: str) -> NodeIdentity:
     """Prepare an empty directory for the cluster. May be repeated until the node is started. Raises ClientError."""
     check_settings(directory, settings)
-    with explained(directory), _with_settings(directory, settings):
+    with translating_errors(directory), _with_settings(directory, settings):
         return join_cluster(RealDisk(), os.fspath(directory), cluster_id)
 
 
-def forget(directory: Path) -> None:
+def undo_join(directory: Path) -> None:
     """Undo `join` after the cluster has refused the node, so that the directory is empty again."""
     for name in (BASE_NAME, node_settings.FILE_NAME, HARD_STATE_NAME, RESERVE_NAME, identities.FILE_NAME):
         with contextlib.suppress(FileNotFoundError):
@@ -218,13 +218,13 @@ def begin_restore(directory: Path) -> str:
     """Prepare an empty directory for `restore`, and return the ID of the new cluster. Raises ClientError."""
     marker = directory / UNFINISHED_NAME
     if os.path.exists(marker):  # an earlier attempt may have stopped after turning the directory into a node
-        with explained(directory):
+        with translating_errors(directory):
             for name in (BOOK_NAME, BASE_NAME):
                 (directory / name).unlink(missing_ok=True)
     _require_no_node(directory)
     disk = RealDisk()
     path = os.fspath(directory)
-    with explained(directory):
+    with translating_errors(directory):
         if not marker.exists():
             _require_empty(directory)
         disk.make_directory(path)
@@ -234,31 +234,31 @@ def begin_restore(directory: Path) -> str:
 
 def finish_restore(directory: Path, settings: NodeSettings | None) -> None:
     """Finish a restore as a single server, or with `settings` as the only node of a cluster. Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         if settings is not None:
             with _with_settings(directory, settings):
-                _found(directory, settings, state_index(directory))
+                _found_at_index(directory, settings, state_index(directory))
         (directory / UNFINISHED_NAME).unlink()
         RealDisk().sync_directory(os.fspath(directory))
 
 
 def cluster_id(directory: Path) -> str:
     """The ID of the cluster to which the directory belongs, or "". Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         identity = identities.load_identity(RealDisk(), os.fspath(directory))
         return identity.cluster_id if identity is not None else ""
 
 
 def node_id(directory: Path) -> str:
     """The incarnation of the directory's node, or "". Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         identity = identities.load_identity(RealDisk(), os.fspath(directory))
         return identity.node_id if identity is not None else ""
 
 
-def mirrored(directory: Path) -> mirror.Mirror | None:
+def mirror_source(directory: Path) -> mirror.Mirror | None:
     """The cluster that the directory's state mirrors, as of its last checkpoint, or None. Raises ClientError."""
-    with explained(directory), _state(directory) as store:
+    with translating_errors(directory), _state(directory) as store:
         return mirror.find(store) if store is not None else None
 
 
@@ -276,7 +276,7 @@ def restore(
     check_settings(directory, settings)
     disk = RealDisk()
     path = os.fspath(directory)
-    with explained(directory), open_image(file) as reader:
+    with translating_errors(directory), open_image(file) as reader:
         begin_restore(directory)
         for name in (STATE_NAME, "wal"):
             shutil.rmtree(directory / name, ignore_errors=True)
@@ -284,9 +284,9 @@ def restore(
         header = reader.header
         asyncio.run(_install(directory, reader, advance, prepare))
         with _with_settings(directory, settings):
-            _found(directory, settings, header.index, header.term)
-        if mirrored(directory) is None:
-            go_alone(directory)
+            _found_at_index(directory, settings, header.index, header.term)
+        if mirror_source(directory) is None:
+            recover_alone(directory)
         (directory / UNFINISHED_NAME).unlink()
         disk.sync_directory(path)
         return header
@@ -295,7 +295,7 @@ def restore(
 def install_image(file: Path, directory: Path, advance: Callable[[int], None]) -> int:
     """Write the state of a state image to a store in `directory`, which does not become a node, and return its index. Raises
     ClientError."""
-    with explained(directory), open_image(file) as reader:
+    with translating_errors(directory), open_image(file) as reader:
         asyncio.run(_install(directory, reader, advance, lambda store, header: None))
         return reader.header.index
 
@@ -332,13 +332,13 @@ def open_image(file: Path) -> ImageReader:
 
 def survivor_of(directory: Path) -> Survivor:
     """Facts about a node's directory, to compare the surviving nodes. Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         return survivor.read_survivor(RealDisk(), os.fspath(directory), state_index(directory))
 
 
-def go_alone(directory: Path) -> tuple[Survivor, Survivor]:
+def recover_alone(directory: Path) -> tuple[Survivor, Survivor]:
     """Turn a surviving node into a new cluster. Returns its old and new identity. Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         return survivor.make_alone(RealDisk(), os.fspath(directory), state_index(directory), first=_fork_entry(directory))
 
 
@@ -357,7 +357,7 @@ def _fork_entry(directory: Path) -> bytes:
 
 def waive(directory: Path, index: int) -> None:
     """Let the node skip the failing operations of an entry that it has not applied yet. Raises ClientError."""
-    with explained(directory):
+    with translating_errors(directory):
         if not cluster_id(directory):
             raise ClientError(f"{directory} is not the data directory of a node", exit_code=ExitCode.USAGE)
         applied = state_index(directory)
@@ -420,7 +420,7 @@ def _with_settings(directory: Path, settings: NodeSettings) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def explained(directory: Path) -> Iterator[None]:
+def translating_errors(directory: Path) -> Iterator[None]:
     """Translate errors of the server's modules into messages for users."""
     try:
         yield

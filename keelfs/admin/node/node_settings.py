@@ -8,8 +8,8 @@ Rules:
 - `cluster init`, `cluster add` and `backup restore` write it once, atomically and durably. Users may edit it while the
   node is down; errors are reported by key.
 - Flags of `keelfs server` override it, and it overrides the site's settings.
-- The address given to others (`told_*`) is the advertised one, or else the listen address. The node announces it to the other
-  nodes, and the leader records a new one in the log.
+- The address given to others, such as `peer_address`, is the advertised one, or else the listen address. The node announces it
+  to the other nodes, and the leader records any change in the log.
 - The file contains no secrets, only the paths of keys.
 """
 
@@ -61,20 +61,20 @@ class NodeSettings:
         return TlsFiles(self.tls_ca, self.tls_cert, self.tls_key) if self.tls_ca else None
 
     @property
-    def told_client(self) -> str:
+    def client_address(self) -> str:
         return self.advertise_client or self.listen
 
     @property
-    def told_admin(self) -> str:
+    def admin_address(self) -> str:
         return self.advertise_admin or self.admin
 
     @property
-    def told_peer(self) -> str:
+    def peer_address(self) -> str:
         return self.advertise_peer or self.peer
 
     def member(self, incarnation: str) -> Member:
         """This node, on this disk, as a member of the cluster."""
-        return Member(self.name, incarnation, self.told_peer, self.told_client, self.told_admin)
+        return Member(self.name, incarnation, self.peer_address, self.client_address, self.admin_address)
 
 
 def complete(
@@ -112,7 +112,11 @@ def check(settings: NodeSettings) -> None:
         membership.check(settings.member("00000000-0000-0000-0000-000000000000"))
     except Refused as refused:
         raise ClientError(str(refused), exit_code=ExitCode.USAGE) from refused
-    for option, address in (("client", settings.told_client), ("admin", settings.told_admin), ("peer", settings.told_peer)):
+    for option, address in (
+        ("client", settings.client_address),
+        ("admin", settings.admin_address),
+        ("peer", settings.peer_address),
+    ):
         if parse_address(address).host in _EVERYWHERE:
             raise ClientError(
                 f"{address} means all addresses of this machine, which other machines cannot use; give the address that they "

@@ -74,7 +74,7 @@ class ProblemKind(enum.StrEnum):
 
 
 #: The faults of a node, each with a few words for tables.
-OF_NODES: Final = {
+NODE_NOTES: Final = {
     ProblemKind.NODE_SILENT: "does not answer",
     ProblemKind.NODE_UNSEEN: "does not answer here",
     ProblemKind.NODE_MOVED: "has moved",
@@ -86,8 +86,8 @@ OF_NODES: Final = {
     ProblemKind.DISK_SLOW: "its disk is slow",
     ProblemKind.DISK_FULL: "its disk is full",
 }
-OF_BACKUPS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("backup-", "rehearsal-")))
-OF_MIRRORS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("mirror-", "site-")))
+BACKUP_KINDS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("backup-", "rehearsal-")))
+MIRROR_KINDS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("mirror-", "site-")))
 
 
 @dataclass(frozen=True, slots=True)

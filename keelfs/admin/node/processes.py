@@ -1,4 +1,4 @@
-"""Finds the process that holds a lock file, and stops such processes and child processes."""
+"""Finds and stops the processes that hold lock files, and stops child processes."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def _may_have_open(pid: int, file: Path) -> bool:
         return isinstance(error, PermissionError)
 
 
-def end(locks: Iterable[Path]) -> None:
+def stop_holders(locks: Iterable[Path]) -> None:
     """Send SIGTERM to the processes that hold these lock files, and wait until they exit.
 
     Raises ClientError if a holder cannot be identified or does not exit in time, and PermissionError if it may not be signaled.

@@ -33,7 +33,7 @@ def reconnect(addresses: Sequence[str], connect: Connect, timeout_s: float) -> C
     recorded the addresses of all nodes that answer. Raises ClientError."""
     deadline_s = time.monotonic() + timeout_s
     while True:
-        view = cluster_view.look_at_groups(addresses, connect)
+        view = cluster_view.query_all_groups(addresses, connect)
         answering = [node for node in view.nodes if node.answers]
         for node in answering if view.moved else ():
             with connect(node.admin) as client:

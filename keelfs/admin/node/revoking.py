@@ -16,7 +16,7 @@ from keelfs.base.exit_codes import ExitCode
 T = TypeVar("T")
 
 #: Healthy backups and mirrors receive a change within this time.
-COPIED_S: Final = 5.0
+COPY_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.2
 #: The first space that a node frees may be used up by an election, or by the entries that it has to catch up on.
 _RELEASES_MAX: Final = 3
@@ -55,7 +55,7 @@ def warn_unless_copied(client: AdminClient, change: str, volume: str = "") -> No
 
     `change` describes it for the user. `volume` names the changed volume, if any.
     """
-    deadline_s = time.monotonic() + COPIED_S
+    deadline_s = time.monotonic() + COPY_TIMEOUT_S
     try:
         group = client.of_volume(volume) if volume else client
         missing = group.missing_copies()

@@ -13,7 +13,7 @@ from pathlib import Path
 from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_store
 from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.local_plan import META
-from keelfs.admin.node.processes import end, holder, require_own_lock
+from keelfs.admin.node.processes import holder, require_own_lock, stop_holders
 from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -53,12 +53,12 @@ def stop(directory: Path) -> list[str]:
             unmount_and_store(mountpoint)
         stopped.append(f"the mount on {mountpoint}")
     if supervisor is not None:
-        end([directory / "up.lock"])
+        stop_holders([directory / "up.lock"])
         stopped.append("keelfs up and what it has started")
     servers = [path for path, lock in locks.items() if holder(lock) is not None]
-    end(map(group_directory.lock, servers))
+    stop_holders(map(group_directory.lock, servers))
     orphans = [path for data in data_dirs for path in local_plan.group_servers(data)]  # left behind by a killed server
-    end(map(group_directory.lock, orphans))
+    stop_holders(map(group_directory.lock, orphans))
     if supervisor is None:  # otherwise they are reported as part of `keelfs up`, even if they briefly outlived it
         stopped += [f"the server in {path}" for path in (*servers, *orphans)]
     for mountpoint, pid in mounts.items():

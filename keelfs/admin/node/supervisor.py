@@ -23,8 +23,8 @@ from typing import Final, Self
 
 from keelfs.admin.node import group_directory, groups, joining, local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
-from keelfs.admin.node.node_directory import found, is_node
-from keelfs.admin.node.processes import end, interrupt, stop_child
+from keelfs.admin.node.node_directory import found_new_cluster, is_node
+from keelfs.admin.node.processes import interrupt, stop_child, stop_holders
 from keelfs.admin.volume.formatting import TRASH_DAYS, find_volume, set_up_volume
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
@@ -105,7 +105,7 @@ class Supervisor:
         self.remarks.append(text)
 
     def _has_groups(self) -> bool:
-        return self._raft_groups > 1 or any(group_directory.further(self.plan.data(node)) for node in self.plan.nodes)
+        return self._raft_groups > 1 or any(group_directory.additional_groups(self.plan.data(node)) for node in self.plan.nodes)
 
     def admin(self) -> contextlib.AbstractContextManager[AdminClient]:
         """A client of the servers' admin ports."""
@@ -135,12 +135,12 @@ class Supervisor:
         own_certificates.remember((address for node in plan.nodes for address in (node.listen, node.admin)), note)
         existing = [node for node in plan.nodes if is_node(plan.data(node))]
         if not existing:
-            found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
+            found_new_cluster(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
             existing = [plan.nodes[0]]
         self._start_nodes(existing)
         with self.admin() as client:
             self._await_leader(client)
-            self._complete(client, existing)
+            self._add_and_promote(client, existing)
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
         """Create the volume, or update its settings. Raises ClientError if it exists with a different store than requested."""
@@ -204,7 +204,7 @@ class Supervisor:
                 )
             time.sleep(_POLL_S)
 
-    def _complete(self, client: AdminClient, existing: list[LocalNode]) -> None:
+    def _add_and_promote(self, client: AdminClient, existing: list[LocalNode]) -> None:
         """Add the nodes that are not members yet, and promote all learners to voters."""
         plan = self.plan
         new_nodes = [node for node in plan.nodes if node not in existing]
@@ -324,8 +324,8 @@ class Supervisor:
             stop_child(child)
         if self._owns_servers:
             data_dirs = [self.plan.data(node) for node in self.plan.nodes]
-            end(map(group_directory.lock, data_dirs))  # nodes that were started by hand
-            end(group_directory.lock(path) for data in data_dirs for path in local_plan.group_servers(data))
+            stop_holders(map(group_directory.lock, data_dirs))  # nodes that were started by hand
+            stop_holders(group_directory.lock(path) for data in data_dirs for path in local_plan.group_servers(data))
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, interrupt)

@@ -23,19 +23,19 @@ from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.protos import admin_pb2
 
 
-def usual_file(key_name: str) -> Path:
+def key_file(key_name: str) -> Path:
     """Return this user's default file for the recovery key with this ID."""
     return Path(settings().recovery_dir or own_certificates.authority().with_name("recovery")) / f"{key_name}.key"
 
 
 def read_key(key_name: str, file: Path | None) -> bytes:
     """Read the recovery key with this ID from `file`, or else from its default file. Raises KeyUnusable."""
-    if file is None and not os.path.exists(usual_file(key_name)):
+    if file is None and not os.path.exists(key_file(key_name)):
         raise KeyUnusable(
-            f"these backups need the recovery key {key_name}, which is not in {usual_file(key_name).parent}. `keelfs format` "
+            f"these backups need the recovery key {key_name}, which is not in {key_file(key_name).parent}. `keelfs format` "
             "or `keelfs backup setup` has written it to that directory on the machine where it ran; give it with --recovery-key"
         )
-    source = KeySource(os.fspath(file or usual_file(key_name)))
+    source = KeySource(os.fspath(file or key_file(key_name)))
     for key in source.read():
         if key_id(key) == key_name:
             return key
@@ -49,7 +49,7 @@ def key_text(key: bytes) -> str:
 
 def save_key(key: bytes, file: Path | None) -> Path:
     """Write a key durably to `file` or its default file, unless it is already there. Returns the path. Raises ClientError."""
-    path = file or usual_file(key_id(key))
+    path = file or key_file(key_id(key))
     try:
         if os.path.lexists(path):
             read_key(key_id(key), path)

@@ -16,26 +16,26 @@ if TYPE_CHECKING:
 
 
 class Census(NamedTuple):
-    """The volumes of all groups. `astray` names the volumes that are not in exactly one group."""
+    """The volumes of all groups. `misplaced` names the volumes that are not in exactly one group."""
 
     volumes: list[admin_pb2.Volume]
-    astray: set[str]
+    misplaced: set[str]
 
 
 def take(clients: Mapping[int, AdminClient]) -> Census:
     """List the volumes of all groups. `clients` has a client per group, starting with the first. Raises ClientError."""
     lists = [client.own_list() for client in clients.values()]
     by_name: dict[str, admin_pb2.Volume] = {}
-    astray = {name for listing in lists for name in listing.unlisted}
+    misplaced = {name for listing in lists for name in listing.unlisted}
     for volume in [volume for listing in lists for volume in listing.volumes if not volume.outdated]:
         if by_name.setdefault(volume.name, volume) is not volume:
-            astray.add(volume.name)
-    return Census(list(by_name.values()), astray | ({name for listing in lists for name in listing.placed} - by_name.keys()))
+            misplaced.add(volume.name)
+    return Census(list(by_name.values()), misplaced | ({name for listing in lists for name in listing.placed} - by_name.keys()))
 
 
-def unrest(before: Census, after: Census) -> str:
+def why_incomplete(before: Census, after: Census) -> str:
     """Return why a task that ran between the two censuses may have missed a volume, or "" if it cannot have."""
     locations = {volume.id: (volume.group, volume.moves) for volume in before.volumes}
     moved = {volume.name for volume in after.volumes if locations.get(volume.id) not in (None, (volume.group, volume.moves))}
-    names = before.astray | after.astray | moved
+    names = before.misplaced | after.misplaced | moved
     return f"volume {min(names)} was not at rest in one Raft group" if names else ""

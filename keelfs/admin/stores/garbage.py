@@ -12,7 +12,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.base.wording import size_text
 from keelfs.objects import garbage, sharing
-from keelfs.objects.garbage import GarbageReport, Keys, Needed, ObjectKind, SliceSet, Tally
+from keelfs.objects.garbage import GarbageReport, KeyRange, NeededSlices, ObjectKind, SliceSet, Tally
 from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError, is_full, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -28,7 +28,7 @@ FAILED: Final = ("garbage collection ended early", "Run it again to continue.")
 _PARTS_MAX: Final = 256
 
 
-def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
+def collect_needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> NeededSlices:
     """Merge the pieces of a SlicesInUse reply.
 
     Raises ClientError if a piece is missing, because its objects would look like garbage.
@@ -46,11 +46,17 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
         allocated += list(pairwise(piece.allocated))[::2]
     if state is None or not ended:
         raise ClientError("the server's answer ended early; nothing was removed. Try again")
-    return Needed(used, pending, sorted(allocated), state[1])
+    return NeededSlices(used, pending, sorted(allocated), state[1])
 
 
 def find(
-    url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str], steps: SavedSteps = UNSAVED
+    url: str,
+    prefix: str,
+    metadata: NeededSlices,
+    before_s: float,
+    processes: Processes,
+    file: IO[str],
+    steps: SavedSteps = UNSAVED,
 ) -> GarbageReport:
     """Classify the objects of the store at `url`, which this process must not have used yet.
 
@@ -58,13 +64,13 @@ def find(
     because a leaked object is never needed again. Raises ClientError and OSError.
     """
 
-    def survey(part: Keys) -> Iterator[Tally]:
+    def survey(part: KeyRange) -> Iterator[Tally]:
         with store_errors(*FAILED), closing(open_store(url)) as store:
             yield from garbage.survey(store, prefix, metadata, before_s, part)
 
     can_seek = not url.startswith("az:")  # on Azure, each range would be listed from the very first key
     divide = partial(garbage.split_keys, prefix, metadata, _PARTS_MAX if can_seek else 1)
-    parts = [Keys(*bounds) for bounds in steps.once(f"ranges-{metadata.origin}", divide)]
+    parts = [KeyRange(*bounds) for bounds in steps.once(f"ranges-{metadata.origin}", divide)]
 
     def step(index: int) -> Iterator[Tally]:
         return steps.once(f"listing-{metadata.origin}-{index}", partial(survey, parts[index]))
@@ -102,7 +108,7 @@ def why_still_full(
 
 
 class LeakedFile:
-    """A file-backed list of leaked objects. Implements garbage.Leaked. Do not append after iterating."""
+    """A file-backed list of leaked objects. Implements garbage.LeakedObjects. Do not append after iterating."""
 
     def __init__(self, file: IO[str]) -> None:
         self._file = file

@@ -44,7 +44,7 @@ from itertools import groupby, islice
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.admin.stores import census, mirror_store
-from keelfs.admin.stores.garbage import LeakedFile, needed
+from keelfs.admin.stores.garbage import LeakedFile, collect_needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
@@ -123,7 +123,7 @@ class BlockOutcome(NamedTuple):
     outcome: CopyOutcome
 
 
-class Copied(NamedTuple):
+class CopyCounts(NamedTuple):
     """The counts of a copy run.
 
     `there` counts the blocks that already existed. `lost` holds the keys of blocks that are missing or damaged in the source's
@@ -137,10 +137,10 @@ class Copied(NamedTuple):
     archived: int = 0  # blocks that were skipped
 
     @staticmethod
-    def joined(parts: Iterable[Copied]) -> Copied:
-        total = Copied()
+    def joined(parts: Iterable[CopyCounts]) -> CopyCounts:
+        total = CopyCounts()
         for part in parts:
-            total = Copied._make(map(operator.add, total, part))
+            total = CopyCounts._make(map(operator.add, total, part))
         return total
 
 
@@ -157,7 +157,7 @@ class _BackgroundScan(NamedTuple):
 class _NeededAt(NamedTuple):
     """The slices that all Raft groups needed at one time."""
 
-    needed: garbage.Needed
+    needed: garbage.NeededSlices
     at_s: float
 
 
@@ -250,7 +250,7 @@ class MirrorCopier:
         self._lost: dict[str, BlockOutcome] = {}
         self._archived: Counter[int] = Counter()  # block counts by volume; there may be too many keys to keep
         self._hazard = ""  # a policy of the mirror's bucket that destroys objects
-        self._checks: deque[_BackgroundScan] = deque()  # from the thread of `look_again`
+        self._checks: deque[_BackgroundScan] = deque()  # from the thread of `rescan`
         self._opening = threading.Lock()
         self._probe = _OwnStoreProbe(self._open)
         self._probed_s = math.inf  # no probes until `follow` starts
@@ -258,8 +258,8 @@ class MirrorCopier:
         self._is_refilling = False
 
     @property
-    def done(self) -> Copied:
-        return Copied(self.blocks, self.bytes, self.there, tuple(sorted(self._lost)), self._archived.total())
+    def done(self) -> CopyCounts:
+        return CopyCounts(self.blocks, self.bytes, self.there, tuple(sorted(self._lost)), self._archived.total())
 
     def close(self) -> None:
         for store in self._stores.values():
@@ -267,7 +267,7 @@ class MirrorCopier:
 
     # --- full scan ---
 
-    def once(self) -> Copied:
+    def once(self) -> CopyCounts:
         """Copy until the store has everything that was in use at some moment after the call. Raises ClientError,
         ObjectStoreError."""
         self._lost.clear()
@@ -342,7 +342,7 @@ class MirrorCopier:
     def _forget_removed(self) -> None:
         """Forget lost blocks that no file uses any longer, because they were removed at the source."""
         if self._lost:
-            used = needed(self._client.slices_in_use(copies=True)).used
+            used = collect_needed(self._client.slices_in_use(copies=True)).used
             # A destroyed volume loses its objects before its files.
             live = {volume.id for volume in self._client.own_volumes() if not volume.destroyed}
             self._lost = {
@@ -524,9 +524,7 @@ class MirrorCopier:
     # --- samples ---
 
     def _due_samples(self) -> dict[Slice, StorePair]:
-        """Return the next samples to probe. Incomplete volumes are skipped, because their samples may never have
-        been copied.
-        """
+        """Return the next samples to probe, skipping incomplete volumes, whose samples may never have been copied."""
         due, incomplete = {}, self._incomplete()
         for volume in list(islice(self._samples, SAMPLES_MAX)):
             sample = self._samples[volume] = self._samples.pop(volume)
@@ -590,13 +588,13 @@ class MirrorCopier:
         while os.getppid() == parent:
             if self._clock() - scanned_s >= SCAN_INTERVAL_S and not scan_thread.is_alive():
                 scanned_s = self._clock()
-                scan_thread = threading.Thread(target=self.look_again, args=(connect,), name="look", daemon=True)
+                scan_thread = threading.Thread(target=self.rescan, args=(connect,), name="look", daemon=True)
                 scan_thread.start()
             self._sleep(_POLL_S)
             if not self.catch_up() or self._confirm_loss():
                 self.once()
 
-    def look_again(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
+    def rescan(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
         """Run a full scan and remove garbage. With large stores that takes long, so new slices are copied meanwhile."""
         with connect() as client:
             scanner = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
@@ -677,8 +675,9 @@ class MirrorCopier:
         return removed
 
     def _may_be_owned(self, url: str, prefix: str) -> bool:
-        """Whether a volume may still use this prefix in the store at `url`. Its own mirror may have recorded the
-        prefix here.
+        """Whether a volume may still use this prefix in the store at `url`.
+
+        Another mirror, which follows that volume, may have recorded the prefix in this mirror's store.
         """
         try:
             return ownership.read(self._open(url), prefix) is not None
@@ -686,7 +685,12 @@ class MirrorCopier:
             return True
 
     def _clean(
-        self, store: ObjectStore, sources: Mapping[str, str], earlier: garbage.Needed, before_s: float, full_at: int | None
+        self,
+        store: ObjectStore,
+        sources: Mapping[str, str],
+        earlier: garbage.NeededSlices,
+        before_s: float,
+        full_at: int | None,
     ) -> int:
         """Remove the garbage below the prefixes of `sources` from one store, and return the number of objects."""
         removed = 0
@@ -698,9 +702,11 @@ class MirrorCopier:
                 try:
                     _copy_notes(self._open(source), store, prefix)  # they may say that another volume needs the objects
                 except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
-                    _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
+                    _log.warning(
+                        "garbage stays in the mirror's store: the source's store failed", prefix=prefix, why=str(error)
+                    )
                 else:
-                    garbage.sum_tallies(garbage.survey(store, prefix, earlier, before_s, garbage.Keys()), leaked)
+                    garbage.sum_tallies(garbage.survey(store, prefix, earlier, before_s, garbage.KeyRange()), leaked)
             recheck = cache(lambda: _needed_by_all(self._client, full_at=full_at)[0])  # evaluated after all listings
             for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
                 removed += max((progress.objects for progress in garbage.remove(store, prefix, due, recheck)), default=0)
@@ -733,7 +739,7 @@ def _sources(pairs: Iterable[StorePair]) -> dict[str, str]:
     return {prefix: pair.source for pair in pairs for _, prefix in pair.objects.prefixes()}
 
 
-def _needed_by_all(client: AdminClient, *, full_at: int | None = None) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
+def _needed_by_all(client: AdminClient, *, full_at: int | None = None) -> tuple[garbage.NeededSlices, list[admin_pb2.Volume]]:
     """Return the needed slices and the volumes of all Raft groups. Raises ClientError if a group or volume may be missing.
 
     An object enters the store only after some group has applied the allocation of its number. So the highest counter is safe,
@@ -744,14 +750,14 @@ def _needed_by_all(client: AdminClient, *, full_at: int | None = None) -> tuple[
     """
     clients = client.each_group()
     before = census.take(clients)
-    total = garbage.Needed(SliceSet(), SliceSet(), [], 0)
+    total = garbage.NeededSlices(SliceSet(), SliceSet(), [], 0)
     for group, group_client in clients.items():
-        slices = needed(group_client.slices_in_use(copies=True))
+        slices = collect_needed(group_client.slices_in_use(copies=True))
         if full_at is not None:
             slices = slices._replace(pending_deletions=SliceSet(), allocated=[] if group == full_at else slices.allocated)
         total = total.joined(slices)
     after = census.take(clients)
-    if reason := census.unrest(before, after):
+    if reason := census.why_incomplete(before, after):
         raise ClientError(reason)
     return total, after.volumes
 

@@ -41,7 +41,7 @@ def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:
         store.probe()
         for volume in volumes:
-            _require_other(store, url, volume)
+            _require_not_source_store(store, url, volume)
         owner = _owner(store)
         if owner is None and not adopt and any(info.key != NOTE for info in store.list("")):
             raise ClientError(
@@ -64,7 +64,7 @@ def mark(store: ObjectStore, mirror: str) -> None:
     store.put(NOTE, (json.dumps({"mirror": mirror}).encode(),))
 
 
-def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> None:
+def _require_not_source_store(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> None:
     """Refuse a store that is the volume's own, or may be. Raises ClientError, ObjectStoreError."""
     for source in store_owner.store_urls(volume):
         sameness = store_owner.compare(store, source, volume)
@@ -77,7 +77,7 @@ def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> No
             )
 
 
-def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
+def resolve_selections(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
     """Translate a mirror's VOLUME and VOLUME/PATH selections into the form of keelfs/core/cluster/chosen.py.
 
     Raises ClientError.
@@ -96,14 +96,14 @@ def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
     return tuple(choices)
 
 
-def require_none(store: ObjectStore) -> None:
+def require_not_mirror_store(store: ObjectStore) -> None:
     """Check that the store is not a mirror's own: the mirror would remove all objects that its source does not refer to. After
     a promotion, volumes may use it. Raises ClientError, ObjectStoreError."""
-    if is_of_mirror(store):
+    if is_mirror_store(store):
         raise ClientError(f"{store.url} is the store of a mirror ({_owner(store)}). Choose another bucket, prefix or directory")
 
 
-def require_no_other(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
+def require_no_other_mirror(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
     """Check that a store holds no copies of another mirror, before the owner of `volumes` keeps it as its mirror store.
 
     Each of two mirrors could mistake the other's objects for those of destroyed volumes. Raises ClientError and
@@ -119,7 +119,7 @@ def require_no_other(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) ->
             )
 
 
-def is_of_mirror(store: ObjectStore) -> bool:
+def is_mirror_store(store: ObjectStore) -> bool:
     """Whether the store is that of a mirror that has not been promoted. Raises ObjectStoreError."""
     return _owner(store) is not None and not any(ownership.read(store, prefix) for prefix in prefixes(store))
 

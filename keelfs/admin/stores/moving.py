@@ -42,7 +42,7 @@ from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ORIGIN_SHIFT, block_size
 from keelfs.objects.object_store import ObjectClasses, ObjectStore, store_errors
 from keelfs.objects.stores import make_store, open_store
-from keelfs.objects.tiered_store import holds
+from keelfs.objects.tiered_store import has_block
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import activity_pb2, admin_pb2
 
@@ -86,7 +86,7 @@ def move(
 
 
 def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None], *, force: bool) -> None:
-    """Make the volume write to the store at `url`. Unless it is the current store, an old store remains as `far_store`."""
+    """Make the volume write to the store at `url`. If that is not its current store, an old store remains as `far_store`."""
     require_no_mount(url)
     if make_store(url):
         say(f"created {url}")
@@ -108,7 +108,7 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
                 _require_none_archived(client.of_volume(volume.name), volume, others[0])
             policies.require(url, _prefixes(volume), say)
         if not is_current:
-            mirror_store.require_none(store)
+            mirror_store.require_not_mirror_store(store)
             _require_free(store, volume, url)
             store_owner.take_ownership(client, volume, store, store_owner.Effort.ASKED)
     fallback = {} if is_current else {"far_store": (others or unknown)[0]}
@@ -260,7 +260,7 @@ def _find_missing_block(client: AdminClient, volume: admin_pb2.Volume, stores: S
     def missing_key(slice_id: int, size: int) -> str:
         sizes = (block_size(size, index, block_bytes) for index in range(-(-size // block_bytes)))
         blocks = ((names.key(slice_id, index, length), length) for index, length in enumerate(sizes))
-        return next((key for key, length in blocks if not any(holds(store, key, length) for store in stores)), "")
+        return next((key for key, length in blocks if not any(has_block(store, key, length) for store in stores)), "")
 
     after, has_more = 0, True
     while has_more:

@@ -42,7 +42,7 @@ _ASK_S: Final = 3.0
 _LOOPBACK: Final = ("127.", "localhost", "[::1]")
 
 
-class Fate(enum.Enum):
+class OwnerState(enum.Enum):
     """The state of the recorded owner."""
 
     LIVES = "lives"
@@ -53,10 +53,10 @@ class Fate(enum.Enum):
 class Effort(enum.Enum):
     """How a change of ownership was requested. Each value is the set of owner states from which it may take objects."""
 
-    UPDATE = frozenset[Fate]()
-    BY_ITSELF = frozenset({Fate.GONE})
-    ASKED = frozenset({Fate.GONE, Fate.SILENT})
-    FORCED = frozenset(Fate)
+    UPDATE = frozenset[OwnerState]()
+    BY_ITSELF = frozenset({OwnerState.GONE})
+    ASKED = frozenset({OwnerState.GONE, OwnerState.SILENT})
+    FORCED = frozenset(OwnerState)
 
 
 class Sameness(enum.Enum):
@@ -68,7 +68,7 @@ class Sameness(enum.Enum):
 
 
 class _Finding(NamedTuple):
-    fate: Fate
+    fate: OwnerState
     message: str
     doubt: str = ""  # why the owner could not be queried
 
@@ -77,11 +77,11 @@ _FORCE_ADVICE: Final = (
     "If it no longer exists, adopt its objects with --force (for an existing volume: 'keelfs volume claim --force')"
 )
 _LIVES: Final = _Finding(
-    Fate.LIVES, "That volume still exists. To adopt its objects, stop its cluster first; otherwise use other objects"
+    OwnerState.LIVES, "That volume still exists. To adopt its objects, stop its cluster first; otherwise use other objects"
 )
-_GONE: Final = _Finding(Fate.GONE, "")
+_GONE: Final = _Finding(OwnerState.GONE, "")
 _SILENT: Final = _Finding(
-    Fate.SILENT, "That cluster does not answer. If it no longer exists, adopt its objects with 'keelfs volume claim'"
+    OwnerState.SILENT, "That cluster does not answer. If it no longer exists, adopt its objects with 'keelfs volume claim'"
 )
 
 
@@ -266,10 +266,10 @@ def why_alive(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = Non
     `tls` is the certificate to use if the user has configured none.
     """
     finding = _query_owner(owner, store, tls)
-    return (finding.doubt or "it answers") if finding.fate is Fate.LIVES else ""
+    return (finding.doubt or "it answers") if finding.fate is OwnerState.LIVES else ""
 
 
-def answering(addresses: str, cluster: str, tls: ClientTlsFiles | None = None) -> str:
+def find_responding_address(addresses: str, cluster: str, tls: ClientTlsFiles | None = None) -> str:
     """The first of these comma-separated admin addresses at which the Raft cluster with this ID answers, or ""."""
     for address in filter(None, addresses.split(",")):
         with suppress(ClientError), _connect(address, tls) as client:
@@ -296,13 +296,13 @@ def _query_owner(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = 
     addresses = [address for address in owner.admins.split(",") if address]
     if owner.host != socket.gethostname() and all(address.startswith(_LOOPBACK) for address in addresses):
         doubt = f"can be reached only on the machine {owner.host}"
-        return _Finding(Fate.LIVES, f"That cluster {doubt}. {_FORCE_ADVICE}", f"it {doubt}")
+        return _Finding(OwnerState.LIVES, f"That cluster {doubt}. {_FORCE_ADVICE}", f"it {doubt}")
     return min([_query_node(owner, address, store, tls) for address in addresses], key=_weight, default=_SILENT)
 
 
 def _weight(finding: _Finding) -> int:
     """Rank a finding; the lowest rank wins. When nodes disagree, a node that still has the volume takes precedence."""
-    return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(finding.fate)
+    return (OwnerState.LIVES, OwnerState.GONE, OwnerState.SILENT).index(finding.fate)
 
 
 def _query_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFiles | None) -> _Finding:
@@ -327,7 +327,7 @@ def _query_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFi
             return _GONE if is_related else _SILENT
     except ClientError as error:
         if has_responded or error.exit_code != ExitCode.UNAVAILABLE:
-            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE_ADVICE}", f"it cannot be asked: {error}")
+            return _Finding(OwnerState.LIVES, f"It may still exist: {error}. {_FORCE_ADVICE}", f"it cannot be asked: {error}")
         return _SILENT
 
 

@@ -56,13 +56,13 @@ class ClonePath:
 
 
 @dataclass(frozen=True, slots=True)
-class Cloned:
+class CloneResult:
     ino: int
     inodes: int
     warnings: tuple[str, ...] = ()
 
 
-def existing(text: str) -> ClonePath:
+def resolve_source(text: str) -> ClonePath:
     """Resolve the source of a clone, an existing file or directory. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
@@ -71,7 +71,7 @@ def existing(text: str) -> ClonePath:
     return _by_names(text) or by_inode
 
 
-def to_be(text: str) -> ClonePath:
+def resolve_target(text: str) -> ClonePath:
     """Resolve the target of a clone, a name that does not exist yet. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
@@ -107,7 +107,7 @@ def require_one_volume(source: ClonePath, target: ClonePath) -> None:
         raise ClientError(f"cannot clone {source.text} to {target.text}: {reason}; copy it with cp", errno=errno.EXDEV)
 
 
-async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int, int], None]) -> Cloned:
+async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int, int], None]) -> CloneResult:
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
     client = await _connect(source, target)
     try:
@@ -122,7 +122,7 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
                 on_progress(progress.names_copied, progress.names_total)
             response = await clone_task
         losses = Losses().add_encoded(response.losses, os.fsencode(target.text))
-        return Cloned(Attr(response.attr).fields.ino, response.affected, tuple(losses.lines()))
+        return CloneResult(Attr(response.attr).fields.ino, response.affected, tuple(losses.lines()))
     except FsError as error:
         reason = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
         advice = f"; {_ADVICE[error.errno]}" if error.errno in _ADVICE else ""

@@ -49,7 +49,7 @@ def check_store(store: str, name: str) -> bool:
             say(f"created {store}")
         with closing(open_store(store)) as object_store:
             _probe(object_store, store)
-            mirror_store.require_none(object_store)
+            mirror_store.require_not_mirror_store(object_store)
             if next(iter(object_store.list(f"{name}/")), None) is not None:
                 return False
     policies.require(store, [name], say)

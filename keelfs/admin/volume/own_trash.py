@@ -31,7 +31,7 @@ _DIR: Final = 0o4
 
 
 @contextlib.contextmanager
-def opened(target: str) -> Iterator[SessionTrash]:
+def open_trash(target: str) -> Iterator[SessionTrash]:
     """Open the trash of the files that were removed below a URL, or on the mount of a path. Raises ClientError."""
     url, path = volume_path(target)
     if (mount := mount_for(target, takes_token=True)) is not None:
@@ -138,7 +138,7 @@ class SessionTrash:
         except FsError as error:
             return admin_pb2.RestoreResult(errno=error.errno, detail=error.detail)
         if len(move.entry) == NAME_MAX:
-            # The name was not truncated after all, or the grant cannot see the attribute.
+            # Removing the attribute fails if the name was not truncated after all, or if the grant cannot see it.
             with contextlib.suppress(FsError):
                 unneeded = pb.RemoveXattr(ino=Attr(response.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))

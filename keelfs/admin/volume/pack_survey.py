@@ -41,7 +41,7 @@ class HoldingChunk(NamedTuple):
 
 
 class LiveRange(NamedTuple):
-    """A range of a slice that is in use, and owners that fit into one Repack. The extent's `pos` has no meaning."""
+    """A used range of a slice, with as many of its owners as fit into one Repack. The extent's `pos` is meaningless."""
 
     extent: SliceExtent
     owners: set[HoldingChunk]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from keelfs.admin_client import AdminClient
 
-MOVES: Final = 1000
+MOVES_PER_REQUEST: Final = 1000
 _DIR: Final = 0o040000
 _TYPE: Final = 0o170000
 
@@ -160,8 +160,8 @@ class TrashView:
                 (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
             )
         outcomes = []
-        for start in range(0, len(moves), MOVES):
-            part = moves[start : start + MOVES]
+        for start in range(0, len(moves), MOVES_PER_REQUEST):
+            part = moves[start : start + MOVES_PER_REQUEST]
             answers = self.source.move([move for _, move in part])
             for (item, _), answer in zip(part, answers, strict=True):
                 outcomes.append(MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail))

@@ -20,7 +20,7 @@ from keelfs.base.forked import silent
 from keelfs.base.terminal import byte_progress
 from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.command import Group
-from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_given
+from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_from_options
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import override
@@ -29,7 +29,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
-    from keelfs.admin.backup.rehearsal import Rehearsed
+    from keelfs.admin.backup.rehearsal import RehearsalReport
     from keelfs.admin.backup.source import OpenedArchive
 
 _SNAPSHOT_PREFIX = "backup-"
@@ -74,12 +74,12 @@ def _open_archive(
     from keelfs.admin.backup import source as sources
 
     if sources.is_store(source):
-        with sources.in_store(source, cluster, key) as archive:
+        with sources.open_store_archive(source, cluster, key) as archive:
             yield archive, None, ""
         return
     if cluster:
         raise ClientError("--cluster chooses among the backups in a store; name the store", exit_code=ExitCode.USAGE)
-    with cluster_client(source, admin_at) as client, sources.of_cluster(client.backup_settings()) as archive:
+    with cluster_client(source, admin_at) as client, sources.open_cluster_archive(client.backup_settings()) as archive:
         name = _volume_name(source)
         yield archive, client, VolumeSettings.parse(client.volume(name).settings_json).uuid if name else ""
 
@@ -236,7 +236,7 @@ def verify(
         raise typer.Exit(ExitCode.FAILURE if any(result.errors for result in results) else ExitCode.PARTIAL)
 
 
-def _show_rehearsed(rehearsal: Rehearsed, prefix: str) -> None:
+def _show_rehearsed(rehearsal: RehearsalReport, prefix: str) -> None:
     for text in rehearsal.warnings:
         say(f"warning: {prefix}{text}")
     for text in rehearsal.errors:
@@ -312,10 +312,10 @@ def time_ns(text: str) -> int:
 
 def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
     from keelfs.admin.backup import volume_restore
-    from keelfs.admin.backup.source import chosen, why_outdated
+    from keelfs.admin.backup.source import select_backup, why_outdated
     from keelfs.cli.commands.loaded_data import report_detached, warn_of_old_access
 
-    name, selected_backup = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
+    name, selected_backup = VolumeUrl.parse(url).volume, select_backup(source, volume, backup)
     if reason := why_outdated(source.archive):
         say(f"warning: {reason}")
     with cluster_client(url, admin_at) as client:
@@ -337,7 +337,7 @@ def _restore_cluster(
     from keelfs.admin.backup import cluster_restore
     from keelfs.admin.node import node_directory, node_settings
 
-    node = settings_given(addresses, access) if addresses.name or addresses.client else node_settings.read(data)
+    node = settings_from_options(addresses, access) if addresses.name or addresses.client else node_settings.read(data)
     if node is None and (addresses != NO_NODE or access != NodeAccess()):
         raise ClientError("a node of a cluster needs --name and --listen", exit_code=ExitCode.USAGE)
     outcome = cluster_restore.restore(
@@ -368,7 +368,7 @@ def delete(
 ) -> None:
     """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees data that only they need."""
     from keelfs.admin.backup import removal
-    from keelfs.admin.backup.source import LATEST, chosen, is_store, require_choice
+    from keelfs.admin.backup.source import LATEST, is_store, require_choice, select_backup
 
     if is_store(source) and not cluster and not name:
         require_choice(source, recovery_key)
@@ -386,7 +386,7 @@ def delete(
                 detail = (
                     f"Since they were written, {ending}."
                     if (ending := opened.archive.ending())
-                    else "It cannot be restored afterwards."
+                    else "The cluster cannot be restored afterwards."
                 )
                 confirm(f"Delete all backups of cluster {cluster} in {source}? {detail}")
             for text in removal.remove(opened.archive):
@@ -395,7 +395,7 @@ def delete(
             return
         if not (volume or uuid):
             raise ClientError("name the volume, in SOURCE or with --volume", exit_code=ExitCode.USAGE)
-        backup = chosen(opened, volume or uuid, name).about
+        backup = select_backup(opened, volume or uuid, name).about
         if not yes:
             confirm(f"Delete backup {name} of volume {backup.volume}?")
         freed = _freed_text(client, backup.volume, name)

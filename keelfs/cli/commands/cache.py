@@ -13,7 +13,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
-from keelfs.cli.commands.mount import reporting
+from keelfs.cli.commands.mount import forwarding_errors
 from keelfs.cli.commands.shared_options import LogOptions
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -34,11 +34,11 @@ def cache(
 
     from keelfs.client.cache_member import CacheConfig, serve
 
-    with reporting(ReadyPipe(ready_fd)) as ready:
+    with forwarding_errors(ReadyPipe(ready_fd)) as ready:
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)
         access, buffer_bytes = defaults.access(volume.addresses), parse_large_size(buffer_size or defaults.buffer_size)
         config = CacheConfig(volume, group, options.cache(), access, defaults.store_limits(), buffer_bytes)
         pool_freed_buffers(buffer_bytes)
-        uvloop.run(serve(config, ready.tell))
+        uvloop.run(serve(config, ready.report_ready))

@@ -72,6 +72,6 @@ class CacheOptions:
 
     def group(self) -> GroupSettings | None:
         timeout_s, is_encrypted = parse_duration(self.group_timeout), not self.no_group_encryption
-        return GroupSettings.given(
+        return GroupSettings.from_options(
             self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes(), is_encrypted=is_encrypted
         )

@@ -166,7 +166,7 @@ def _report_created(path: Path) -> None:
 
 
 def _as_json(certificate: Description, now: float) -> dict[str, Any]:
-    """A certificate as JSON (schema in docs/reference/json.md)."""
+    """Return a certificate as JSON (schema in docs/reference/json.md)."""
     return {
         "path": certificate.path,
         "kind": certificate.kind,

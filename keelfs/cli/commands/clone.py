@@ -14,8 +14,8 @@ from keelfs.base.terminal import progress
 from keelfs.base.wording import counted
 
 
-def describe(source: str, target: str, cloned: cloning.Cloned, seconds: float) -> dict[str, Any]:
-    """A clone as JSON (schema in docs/reference/json.md)."""
+def describe(source: str, target: str, cloned: cloning.CloneResult, seconds: float) -> dict[str, Any]:
+    """Return a clone's result as JSON (schema in docs/reference/json.md)."""
     return {"source": source, "target": target, "ino": cloned.ino, "inodes": cloned.inodes, "seconds": round(seconds, 3)}
 
 
@@ -25,11 +25,11 @@ def clone(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Copy a file or a tree without copying its data. The clone is a point-in-time copy."""
-    origin, destination = cloning.existing(source), cloning.to_be(target)
+    origin, destination = cloning.resolve_source(source), cloning.resolve_target(target)
     cloning.require_one_volume(origin, destination)
     started = time.monotonic()
 
-    async def run() -> cloning.Cloned:
+    async def run() -> cloning.CloneResult:
         with progress(f"cloning {source}", None) as update:
             cloned = await cloning.clone(origin, destination, lambda completed, total: update(completed=completed, total=total))
         await cloning.wait_until_seen(destination, cloned.ino)

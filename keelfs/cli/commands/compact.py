@@ -49,7 +49,7 @@ def compact(
         message = "--reencrypt and --copy-sources exclude each other; run one after the other"
         raise ClientError(message, exit_code=ExitCode.USAGE)
     start = _starting_point(target)
-    ReadyPipe(ready_fd).tell()
+    ReadyPipe(ready_fd).report_ready()
     report = _run(target, start, dry_run, reencrypt=reencrypt, copy_sources=copy_sources)
     if as_json:
         emit_json(describe(report))
@@ -96,7 +96,7 @@ def _show(report: CompactionReport, dry_run: bool, rewrites: bool) -> None:
 
 
 def describe(report: CompactionReport) -> dict[str, Any]:
-    """The result as JSON (schema in docs/reference/json.md)."""
+    """Return the report as JSON (schema in docs/reference/json.md)."""
     return {
         "files": report.files,
         "compacted": report.compacted,

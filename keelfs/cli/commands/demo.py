@@ -184,11 +184,11 @@ class _MountedFiles:
         with step("build on the mount: byte-compile every module"):
             call([*PYTHON, "-m", "compileall", "-q", str(self.mountpoint / "tree")])
         with step("sqlite on the mount: 1,000 rows in WAL mode"):
-            sqlite_rows(self.mountpoint / "demo.db")
+            create_database(self.mountpoint / "demo.db")
 
     def check_tree(self, source: Path) -> None:
         compare(source, checksums(self.mountpoint / "tree"))
-        sqlite_check(self.mountpoint / "demo.db")
+        check_database(self.mountpoint / "demo.db")
 
     def show_acl(self, directory: str) -> None:
         _run(f"mkdir -m 700 {self.mountpoint}/{directory}")
@@ -328,7 +328,7 @@ def step(description: str) -> Iterator[None]:
 
 
 def source_tree() -> Path:
-    """The project's checkout, or the standard library."""
+    """Return the project's checkout, or the standard library if KeelFS does not run from a checkout."""
     checkout = Path(__file__).resolve().parents[3]
     return checkout if (checkout / "pyproject.toml").is_file() else Path(sysconfig.get_paths()["stdlib"])
 
@@ -347,7 +347,7 @@ def unpack(source: Path, target: Path) -> None:
 
 
 def checksums(tree: Path) -> dict[str, str]:
-    """The digest of every regular file's bytes and of every symbolic link's target, by relative path."""
+    """Return the digest of every regular file's bytes and of every symbolic link's target, by relative path."""
     digests = {}
     for folder, folders, files in os.walk(tree):
         folders[:] = sorted(name for name in folders if name not in _SKIP)
@@ -373,7 +373,7 @@ def compare(source: Path, copy: dict[str, str]) -> None:
         raise ClientError(f"{len(mismatches)} files differ from the original: {', '.join(mismatches[:5])}")
 
 
-def sqlite_rows(path: Path) -> None:
+def create_database(path: Path) -> None:
     """Fill a database in write-ahead mode, which needs shared memory maps and locks."""
     import sqlite3
 
@@ -384,7 +384,7 @@ def sqlite_rows(path: Path) -> None:
             database.executemany("insert into numbers values (?)", ((n,) for n in range(1000)))
 
 
-def sqlite_check(path: Path) -> None:
+def check_database(path: Path) -> None:
     """Raise ClientError if the database is not what was written."""
     import sqlite3
 

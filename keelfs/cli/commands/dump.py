@@ -87,10 +87,10 @@ def load(
     size = os.path.getsize(file) if os.path.isfile(file) else 0
     with (
         cluster_client(url, admin_at) as client,
-        dump_file.opened(file) as source,
+        dump_file.open_dump(file) as source,
         byte_progress("loading", size) as advance,
     ):
-        frames = dump_file.checked(source, file, lambda count: advance(count, size))
+        frames = dump_file.verified_frames(source, file, lambda count: advance(count, size))
         loaded = load_volume(client, frames, name, store, adopt=adopt, force=force)
     if as_json:
         emit_json(describe(loaded.volume))

@@ -1,4 +1,4 @@
-"""`keelfs fsck`: check a volume, and repair it. docs/operations/fsck.md."""
+"""`keelfs fsck`: checks and repairs a volume (docs/operations/fsck.md)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from keelfs.base.wording import size_text
 from keelfs.cli.commands.shared_options import GroupOption, ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
-from keelfs.config.target import entered, is_path, located, mount_of
+from keelfs.config.target import cross_junctions, is_path, located, mount_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,7 +62,7 @@ def volume_of(target: str) -> str:
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
     mount = mount_of(located(target)) if is_path(target) else None
-    return VolumeUrl.parse(entered(mount, located(target)).source).volume if mount is not None else ""
+    return VolumeUrl.parse(cross_junctions(mount, located(target)).source).volume if mount is not None else ""
 
 
 def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings:
@@ -78,14 +78,14 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
         with contextlib.closing(StoppedNode(directory)) as node:
             return run(node, options, byte_progress, say)
 
-    findings, *others = [check(directory) for _, directory in sorted(group_directory.chosen(data, group).items())]
+    findings, *others = [check(directory) for _, directory in sorted(group_directory.select_directories(data, group).items())]
     for other in others:
         findings.extend(other)
     return findings
 
 
 def _check_cluster(target: str, admin_at: str, only_group: int | None, resume: Path | None, options: FsckOptions) -> Findings:
-    """Check the volume's Raft group, or one group after the other."""
+    """Check the selected Raft group, or else the volume's group, or else all groups in turn."""
     with cluster_client(target, admin_at) as client:
         if options.volume and not target.startswith(SCHEME):
             # This call makes the leader collect the mounts' journals. An fsync would flush them too, but could consume the
@@ -198,7 +198,7 @@ def _part(text: str, deep: bool) -> Part:
 
 
 def _show(findings: Findings, volume: str, repair: bool, executed: bool) -> None:
-    for finding in findings.found:
+    for finding in findings.details:
         if len(finding.paths) == 1:
             show(f"{finding.number}: {finding.text} ({finding.paths[0]})")
             continue
@@ -206,7 +206,7 @@ def _show(findings: Findings, volume: str, repair: bool, executed: bool) -> None
         for path in finding.paths:
             show(f"    {path}")
     for number, count in sorted(findings.counts.items()):
-        shown_count = sum(finding.number == number for finding in findings.found)
+        shown_count = sum(finding.number == number for finding in findings.details)
         if count > shown_count:
             show(f"{number}: ... and {count - shown_count} more")
     if findings.losses:

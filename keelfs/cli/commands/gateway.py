@@ -1,4 +1,4 @@
-"""`keelfs gateway s3` and `keelfs gateway webdav`: a volume for clients that have no mount."""
+"""`keelfs gateway s3` and `keelfs gateway webdav`: serve a volume to clients that have no mount."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> Non
         def ready() -> None:
             origin = f"{'https' if options.https_cert else 'http'}://{Address(host, listening.getsockname()[1])}"
             say(f"serving {url} over {_NAMES[protocol]} at {origin}")
-            ReadyPipe(options.ready_fd).tell()
+            ReadyPipe(options.ready_fd).report_ready()
 
         uvloop.run(run(config, listening, ready))
 

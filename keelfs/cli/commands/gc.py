@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from keelfs.admin_client import AdminClient
-    from keelfs.objects.garbage import GarbageReport, Needed, ObjectCount
+    from keelfs.objects.garbage import GarbageReport, NeededSlices, ObjectCount
     from keelfs.objects.object_store import ObjectStore
     from keelfs.protos.admin_pb2 import SlicesInUsePiece, Volume
 
@@ -61,7 +61,7 @@ def gc(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
-    from keelfs.admin.stores.garbage import FAILED, find, needed
+    from keelfs.admin.stores.garbage import FAILED, collect_needed, find
     from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
@@ -76,8 +76,8 @@ def gc(
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
-        def read_needed(origin: int) -> Needed:
-            in_use = needed(_with_progress(client.slices_in_use(volume.name)))
+        def read_needed(origin: int) -> NeededSlices:
+            in_use = collect_needed(_with_progress(client.slices_in_use(volume.name)))
             # Ask about backups after reading the slices, so that a backup that has lost its snapshot meanwhile is covered.
             return in_use._replace(origin=origin, kept_below=client.kept_for_backups(volume.name))
 
@@ -96,7 +96,7 @@ def gc(
             cutoff_s = min(time.time(), client.now_s()) - older_than_s
             leaked = stack.enter_context(tempfile.TemporaryFile("w+"))
             findings[origin] = find(store_url, prefix, needed_slices, cutoff_s, workers, leaked, steps)
-        report, unfreed = garbage.joined([*findings.values()]), list[str]()
+        report, unfreed = garbage.merge_reports([*findings.values()]), list[str]()
         if delete:
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
                 # Only the owner may delete: this cluster's metadata does not show which objects another owner needs.
@@ -138,7 +138,7 @@ def _with_progress(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePi
             yield piece
 
 
-def _remove(store: ObjectStore, volume: str, report: GarbageReport, read_needed: Callable[[], Needed]) -> ObjectCount:
+def _remove(store: ObjectStore, volume: str, report: GarbageReport, read_needed: Callable[[], NeededSlices]) -> ObjectCount:
     from keelfs.objects import garbage
 
     removed = garbage.ObjectCount()
@@ -149,7 +149,7 @@ def _remove(store: ObjectStore, volume: str, report: GarbageReport, read_needed:
 
 
 def describe(volume: str, report: GarbageReport, removed: ObjectCount) -> dict[str, Any]:
-    """The result as JSON (schema in docs/reference/json.md)."""
+    """Return the report as JSON (schema in docs/reference/json.md)."""
     return {
         "volume": volume,
         **{kind.value: count._asdict() for kind, count in report.counts.items()},

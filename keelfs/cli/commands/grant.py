@@ -59,7 +59,7 @@ def add(
 ) -> None:
     """Grant a client a role, or the right to mount a directory. This replaces its grant for the same role and directory."""
     volume, path = _volume_and_path(target, role, all_volumes)
-    expires_s = expiry(expires, time.time()) if expires else 0
+    expires_s = parse_expiry(expires, time.time()) if expires else 0
     grant = terms.applied_to(Grant(name, role, volume, path, quotas=quotas, sessions=sessions, expires_s=expires_s))
     with cluster_client(target, admin_at) as client:
         attached = junction.below(client, volume, path, cross=cross) if volume not in ("", ALL_VOLUMES) else []
@@ -129,7 +129,7 @@ def revoke(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Revoke the grant for a directory or, if TARGET is a server, all grants of a name. Their sessions end within seconds."""
+    """Revoke the grant for a directory or, if TARGET is a server, all grants of a client. Their sessions end within seconds."""
     request = admin_pb2.RevokeGrantRequest(name=name, force=force)
     if role is not None or all_volumes or _is_directory(target):
         request.role = role = role or Role.MOUNT
@@ -187,7 +187,7 @@ def require_nothing_lost(existing: Iterable[Grant], new: Grant, *, is_attached: 
 
 
 def _options(grant: Grant) -> dict[str, object]:
-    """The options of `grant add` that differ from their defaults."""
+    """Return the non-default options of `grant add` that would create this grant, with their values."""
     users, groups = (",".join(map(str, numbers)) for numbers in (grant.users, grant.groups))
     options = (
         (grant.mode is not Mode.READ_WRITE, "--mode", grant.mode),
@@ -222,7 +222,7 @@ def _volume_and_path(target: str, role: Role, all_volumes: bool) -> tuple[str, b
     return ALL_VOLUMES if all_volumes else "", b""
 
 
-def expiry(text: str, now_s: float) -> int:
+def parse_expiry(text: str, now_s: float) -> int:
     """Parse a duration from now, or an ISO 8601 date, into seconds since the epoch. Raises a usage error."""
     try:
         moment = datetime.datetime.fromisoformat(text)
@@ -237,7 +237,7 @@ def expiry(text: str, now_s: float) -> int:
 
 
 def describe(grant: Grant) -> dict[str, Any]:
-    """A grant as JSON (schema in docs/reference/json.md)."""
+    """Return a grant as JSON (schema in docs/reference/json.md)."""
     return asdict(grant) | {"expired": grant.has_expired(time.time())}
 
 

@@ -19,7 +19,7 @@ from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.wording import counted, size_text, time_text
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount, volume_path
+from keelfs.config.target import MountTableEntry, cross_junctions, inode_at, located, require_mount, volume_path
 from keelfs.core.inode.junctions import INODE
 from keelfs.core.inode.use_pages import UNKNOWN_DAY
 from keelfs.mount_client import MountCalls, calls_for
@@ -35,7 +35,7 @@ _OWNERS = {"uid": USERS, "gid": GROUPS}
 
 
 def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
-    """An inode as JSON (schema in docs/reference/json.md)."""
+    """Return an inode as JSON (schema in docs/reference/json.md)."""
     attr = Attr(reply.attr).fields
     return {
         "ino": attr.ino,
@@ -132,7 +132,7 @@ def _info_by_path(client: FileCalls, mount: MountTableEntry, target: str) -> adm
     volume, local_path = VolumeUrl.parse(mount.source).volume, located(target)
     with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
         return client.inode_info(volume, path=mount.in_volume(local_path))
-    if entered(mount, local_path) is not mount:
+    if cross_junctions(mount, local_path) is not mount:
         url, ino = inode_at(target, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino)
     with failing_as(f"{target}"):

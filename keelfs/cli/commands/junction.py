@@ -1,4 +1,4 @@
-"""`keelfs volume attach|detach|junctions`, and how other commands find the junctions below a path."""
+"""`keelfs volume attach|detach|junctions`, and helpers with which other commands find the junctions below a path."""
 
 from __future__ import annotations
 

@@ -52,8 +52,8 @@ def require_data(url: str, admin_at: str) -> None:
 
 def report(findings: Findings, url: str) -> None:
     """Print the files that lack data to stderr. Exits with PARTIAL unless the check was complete and found nothing."""
-    if paths := sorted({path for finding in findings.found for path in finding.paths}):
-        more = ", and perhaps others" if findings.counts.total() > len(findings.found) else ""
+    if paths := sorted({path for finding in findings.details for path in finding.paths}):
+        more = ", and perhaps others" if findings.counts.total() > len(findings.details) else ""
         fail(f"the store lacks data of these files{more}; reading that data gives EIO:")
         for path in paths:
             say(f"    {path}")

@@ -54,7 +54,7 @@ def _source_of(data: Path) -> str:
     """Return the admin addresses of the cluster that the mirror in this directory follows. Raises ClientError."""
     from keelfs.admin.node import node_directory
 
-    mirrored = node_directory.mirrored(data)
+    mirrored = node_directory.mirror_source(data)
     if mirrored is None:
         raise ClientError(f"{data} is not a mirror; give --source", exit_code=ExitCode.USAGE)
     return mirrored.through or mirrored.source
@@ -83,7 +83,7 @@ def create(
 
     if group:
         node = settings_of(data, at, access)
-        with client_for_node(node, "", node.told_admin) as local_client:
+        with client_for_node(node, "", node.admin_address) as local_client:
             mirroring.add_group(local_client, data, node, group, partial(client_for_node, node, ""), byte_progress)
         return
     if only and not store:
@@ -93,10 +93,10 @@ def create(
     node = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
     source_addresses = source_admin or ("" if source else _source_of(data))
     with client_for_node(node, source, source_addresses) as client:
-        own_store = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
+        own_store = mirroring.OwnStore(store, mirror_store.resolve_selections(client, only or ()), adopt) if store else None
         arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store, volume or ())
         outcome = mirroring.renew(*arguments) if replace else mirroring.create(*arguments)
-    if isinstance(outcome, mirroring.Renewed):
+    if isinstance(outcome, mirroring.RebuiltMirror):
         _report_renewed(data, node, outcome)
     else:
         start = f"start it with: {node_directory.how_to_start(data)}"
@@ -113,7 +113,7 @@ def _report_renewed(data: Path, node: NodeSettings, renewed: Any) -> None:
 
 
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
-    """A mirror as JSON (schema in docs/reference/json.md)."""
+    """Return a mirror's status as JSON (schema in docs/reference/json.md)."""
     return fields_of(reply, "only_by_inode")
 
 
@@ -247,14 +247,14 @@ def copy(
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this automatically."""
     from keelfs.admin.mirror import mirrored_groups
-    from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier, why_skipped
+    from keelfs.admin.stores.mirror_copying import CopyCounts, MirrorCopier, why_skipped
     from keelfs.base.rate import Pace
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format)
     pace = Pace(parse_large_size(copy_rate))
 
-    def copy_group(client: AdminClient) -> Copied:
+    def copy_group(client: AdminClient) -> CopyCounts:
         worker = MirrorCopier(client, pace=pace, threads=threads, patient=follow, deep=deep)
         with store_errors("copying ended early", "Run it again to continue."), closing(worker):
             if follow:
@@ -340,20 +340,20 @@ def switchover(
 
     configure_logs("warning", settings().log_format)
     with cluster_client(server, admin_at) as new, closing(new.elsewhere((source := other_site(new)).split(","))) as old:
-        steps = Switchover(old, new, parse_duration(wait))
-        if steps.check() and not yes:
+        procedure = Switchover(old, new, parse_duration(wait))
+        if procedure.check() and not yes:
             confirm(f"The source {source} becomes a mirror, and its mounts need access to the stores of both sites. Switch?")
         try:
-            copied = steps.run()
+            copied = procedure.run()
         except ClientError as error:
             raise ClientError(
                 f"{error}\nThe switchover is unfinished; repeat the command", exit_code=ExitCode.PARTIAL
             ) from error
         epoch = new.mirror_status().epoch
     if as_json:
-        emit_json({"epoch": epoch, "mirror": source, "mirror_store": steps.old_store, "blocks_copied": copied.blocks})
+        emit_json({"epoch": epoch, "mirror": source, "mirror_store": procedure.old_store, "blocks_copied": copied.blocks})
     else:
-        say(f"the cluster owns its data now (epoch {epoch}); {source} is its mirror, with the store {steps.old_store}")
+        say(f"the cluster owns its data now (epoch {epoch}); {source} is its mirror, with the store {procedure.old_store}")
         say("mounts at the mirror keep working, but see the changes of other mounts with a delay")
 
 
@@ -470,8 +470,8 @@ def follow(
         clients = client.each_group()
         for group, group_client in clients.items():
             source_addresses = mirrored_groups.in_group(addresses, group)
-            with groups.named(group, clients):
-                say(f"the mirror follows {source_addresses}, from index {group_client.turn_mirror(source_addresses)}")
+            with groups.errors_with_group(group, clients):
+                say(f"the mirror follows {source_addresses}, from index {group_client.repoint_mirror(source_addresses)}")
 
 
 def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
@@ -487,17 +487,17 @@ def _report_lost(client: AdminClient, report: Path | None, *, as_json: bool = Fa
 
     clients, statuses = client.each_group(), {}
     for group, group_client in clients.items():
-        with groups.named(group, clients):
+        with groups.errors_with_group(group, clients):
             statuses[group] = lost_changes.require_replaced(group_client)
     with open(report, "w", encoding="utf-8") if report is not None else nullcontext() as file:
         for group, group_status in statuses.items():
             after = f"after index {group_status.replaced_at}"
-            if trimmed_index := lost_changes.unknown_after(clients[group], group_status):
+            if trimmed_index := lost_changes.trimmed_through(clients[group], group_status):
                 say(f"changes {after} up to {trimmed_index} are not listed: they are no longer in the changelog")
             count = 0
             for change in lost_changes.find(clients[group], group_status):
                 count += 1
-                print(json.dumps(change.as_json()) if as_json or file is not None else watch.line(change), file=file)
+                print(json.dumps(change.as_json()) if as_json or file is not None else watch.format_change(change), file=file)
             if not as_json:
                 say(f"the new owner, {group_status.replaced_by}, lacks {count} changes made {after}")
 
@@ -516,13 +516,13 @@ def demote(
     from keelfs.admin.mirror.switchover import site_store
 
     node = settings_of(data, at, access)
-    with client_for_node(node, "", node.told_admin) as client:
+    with client_for_node(node, "", node.admin_address) as client:
         own_status = lost_changes.require_replaced(client)
         owner, store = own_status.replaced_by, site_store(client)
         file = data.with_name(f"{data.absolute().name}.lost-{own_status.replaced_at}.jsonl")
         _report_lost(client, file)
     say(f"they are listed in {file}")
     with client_for_node(node, "", owner) as client:
-        own_store = mirroring.kept_store(client, node, store)
+        own_store = mirroring.reuse_store(client, node, store)
         renewed = mirroring.renew(client, data, node, partial(client_for_node, node, ""), byte_progress, own_store)
     _report_renewed(data, node, renewed)

@@ -191,7 +191,7 @@ def mount(
     from keelfs.fuseclient.kernel.mount import passed_descriptor
     from keelfs.fuseclient.mount import MountConfig
 
-    with reporting(ReadyPipe(ready_fd)) as ready:
+    with forwarding_errors(ReadyPipe(ready_fd)) as ready:
         # /dev/fd/N is the same path in every process, but the mount's record and sockets need a unique name.
         if (passed_fd := passed_descriptor(mountpoint)) is not None:
             mountpoint, driver = Path(f"/proc/{os.getpid()}/fd/{passed_fd}"), "kernel"
@@ -224,11 +224,11 @@ def mount(
             exporters=_exporters(metrics, trace_slow),
         )
         state = takeover.directory(config) if passed_fd is None else None
-        raise typer.Exit(_run_recorded(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
+        raise typer.Exit(_serve_with_record(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
 
 
 @contextlib.contextmanager
-def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
+def forwarding_errors(ready: ReadyPipe) -> Iterator[ReadyPipe]:
     """Forward any startup error to the parent command, which waits on the `ready` pipe."""
     try:
         yield ready
@@ -237,7 +237,7 @@ def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
         raise
 
 
-def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
+def _serve_with_record(config: MountConfig, ready: ReadyPipe, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
     """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
     record = MountRecord(config.mountpoint)
     started_in = working_directory.leave(config.mountpoint)
@@ -247,7 +247,7 @@ def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, 
     def on_ready() -> None:
         cache = config.cache if config.cache.limit_bytes else None
         record.write(config.source, config.access, cache, state, writes=not config.mount_options().read_only)
-        ready.tell()
+        ready.report_ready()
 
     if state is None:
         code = _run(config, on_ready)
@@ -320,7 +320,7 @@ def install_mount_helper(
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
     with failing_as("cannot check who may change this installation"):
-        unsafe_path = None if force else installation.open_to_others([program, *installation.installed_paths()])
+        unsafe_path = None if force else installation.find_unsafe_path([program, *installation.installed_paths()])
     if unsafe_path is not None:
         raise ClientError(
             f"the mount helper was not installed: root would run it, and another user can change {unsafe_path}. Install KeelFS "

@@ -255,7 +255,7 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
 
 
 def _policy_json(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
-    """A policy as JSON (schema in docs/reference/json.md)."""
+    """Return a policy as JSON (schema in docs/reference/json.md)."""
     last = info.last_pass
     counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move", "moved_bytes")}
     counts["not_moved"] = dict(sorted(last.not_moved.items()))

@@ -76,7 +76,7 @@ def _account(target: str, options: AccountOptions, admin_at: str) -> admin_pb2.Q
 
 
 def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
-    """An account as JSON (schema in docs/reference/json.md)."""
+    """Return an account as JSON (schema in docs/reference/json.md)."""
     limits = quota.limits if quota.HasField("limits") else None
     return {
         "volume": quota.volume,

@@ -210,7 +210,7 @@ def _table_row(row: UsageRow, by: UsageBy, bucket: bool) -> dict[str, object]:
 
 
 def _parts(cells: list[scan_pb2.UsageCell]) -> list[dict[str, object]]:
-    """A row for each part of the bucket, their total, and the parts outside it."""
+    """Return a table row for each part of the bucket, for their total, and for each part outside the bucket."""
     parts = {part: usage_rows.total((cell for cell in cells if cell.part == part), part) for part in BucketPart}
     total = usage_rows.total(cells)
     lines = [(row, row.size, _MEANINGS[part]) for part, row in parts.items() if part not in OUTSIDE_BUCKET]

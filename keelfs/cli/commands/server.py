@@ -83,7 +83,7 @@ class LimitOptions:
     log_retain: Annotated[int, typer.Option(hidden=True)] = 128 << 20
 
     def applied_to(self, config: ServerConfig) -> ServerConfig:
-        """The configuration with these limits. Raises ClientError."""
+        """Return a copy of `config` with these limits. Raises ClientError."""
         site = settings()
         return replace(
             config,
@@ -111,7 +111,7 @@ class JobOptions:
     ] = "0"
 
     def applied_to(self, config: ServerConfig) -> ServerConfig:
-        """The configuration with these options. Raises ClientError."""
+        """Return a copy of `config` with these options. Raises ClientError."""
         return replace(
             config,
             verify_interval_s=parse_duration(self.verify_interval),
@@ -145,7 +145,7 @@ def server(
     ready = ReadyPipe(ready_fd)
     try:
         files = {"tls_ca": security.tls_ca, "tls_cert": security.tls_cert, "tls_key": security.tls_key}
-        config = configured(data, asdict(addresses) | files, security.insecure)
+        config = build_config(data, asdict(addresses) | files, security.insecure)
         config = replace(
             jobs.applied_to(limits.applied_to(config)),
             group=group,
@@ -190,12 +190,12 @@ def _record_client_certificate(config: ServerConfig, addresses: ServedAddresses)
 
 
 def copy_command(rate: str) -> tuple[str, ...]:
-    """The command that fills a mirror's own store. Raises ClientError."""
+    """Return the command line that fills a mirror's own store. Raises ClientError."""
     parse_large_size(rate)
     return (*_KEELFS, "mirror", "copy", "--follow", "--copy-rate", rate)
 
 
-def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
+def _metrics(address: str, is_vote_missing: Callable[[], bool]) -> Metrics:
     if not address:
         return contextlib.nullcontext
     from keelfs.metaserver.port.health import can_vote
@@ -204,7 +204,7 @@ def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
     @contextlib.asynccontextmanager
     async def serving(node: Server) -> AsyncIterator[None]:
         def is_ready() -> bool:
-            return can_vote(node.resources.replicator.status()) and not is_missed()
+            return can_vote(node.resources.replicator.status()) and not is_vote_missing()
 
         async with health.watching(node) as verdict, endpoint.serving(address, (*catalog.SERVER, verdict), node, is_ready):
             yield
@@ -219,23 +219,23 @@ def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
     from keelfs.metaserver.server import serve
 
     groups = GroupServers(config, sys.argv[1:], metrics, ready)
-    serving_metrics = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
+    serving_metrics = _metrics(metrics, lambda: config.group == 1 and groups.is_vote_missing())
 
     @contextlib.asynccontextmanager
     async def side_services(node: Server) -> AsyncIterator[None]:
-        async with serving_metrics(node), groups.beside(node) if config.group == 1 else contextlib.nullcontext():
+        async with serving_metrics(node), groups.supervising(node) if config.group == 1 else contextlib.nullcontext():
             yield
 
     def on_serving(addresses: ServedAddresses) -> None:
         _record_client_certificate(config, addresses)
-        if config.group != 1 or not groups.has_further:
-            ready.tell()
+        if config.group != 1 or not groups.has_additional_groups:
+            ready.report_ready()
 
     with contextlib.closing(groups):
         return serve(replace(config, buckets=BucketKeys(settings().key_source())), on_serving, side_services)
 
 
-def configured(data: Path, options: dict[str, str], insecure: bool | None) -> ServerConfig:
+def build_config(data: Path, options: dict[str, str], insecure: bool | None) -> ServerConfig:
     """Build the server's configuration. Options take priority, then the directory's node.json, then the site's settings.
 
     `options` is keyed by the field names of node.json, and an empty value means "not given". Raises ClientError.

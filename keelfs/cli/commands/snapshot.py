@@ -39,7 +39,7 @@ _HoldArgument = Annotated[str, typer.Argument(metavar="HOLD", help="The name of 
 
 
 @contextlib.contextmanager
-def explained(target: str, action: str) -> Iterator[None]:
+def translating_errors(target: str, action: str) -> Iterator[None]:
     """Translate an FsError into a ClientError that reads "cannot ACTION of TARGET: REASON"; keep its errno."""
     try:
         yield
@@ -61,7 +61,7 @@ def with_snapshots(target: str, action: str, work: Callable[[Snapshots], Awaitab
         finally:
             await meta.close()
 
-    with explained(target, action):
+    with translating_errors(target, action):
         return asyncio.run(run())
 
 

@@ -14,7 +14,7 @@ from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.base.console import emit_json, say
 from keelfs.base.errors import FsError
 from keelfs.cli.commands.shared_options import JsonOption
-from keelfs.cli.commands.snapshot import PathArgument, explained
+from keelfs.cli.commands.snapshot import PathArgument, translating_errors
 from keelfs.client import snapshot_restore
 from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshot_restore import FileRestoreOptions, RestoredFiles
@@ -32,16 +32,15 @@ def restore(
         str | None, typer.Option("--to", metavar="PATH|URL", help="Restore under this new name, and change nothing else.")
     ] = None,
     as_json: JsonOption = False,
-    as_root: Annotated[
-        bool, typer.Option("--as-root", hidden=True)
-    ] = False,  # for the server, which restores for the dashboard
+    # Set by the server when it restores on behalf of the dashboard.
+    as_root: Annotated[bool, typer.Option("--as-root", hidden=True)] = False,
 ) -> None:
     """Restore files or a whole directory from a snapshot, without copying data.
 
     Without --to, this also removes files that the snapshot lacks. It creates an undo snapshot before it replaces or removes
     anything.
     """
-    with explained(target, f"restore the snapshot {name}"):
+    with translating_errors(target, f"restore the snapshot {name}"):
         outcome = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
     if as_json:
         emit_json(outcome._asdict())

@@ -34,13 +34,13 @@ _NODE_COLUMNS = ("node", "role", "term", "applied", "lag", "connected", "clients
 
 
 def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
-    """The whole status as JSON (schema in docs/reference/json.md)."""
+    """Return the whole status as JSON (schema in docs/reference/json.md)."""
     server = describe_server(reply) if reply is not None else None
     return describe_health(view, verdict) | {"nodes": [asdict(node) for node in view.nodes], "server": server}
 
 
 def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
-    """The whole status of a cluster with several Raft groups as JSON."""
+    """Return the whole status of a cluster with several Raft groups as JSON."""
     groups = [
         {"group": group_view.group} | describe(group_view, judge(group_view), replies.get(group_view.group))
         for group_view in view.groups
@@ -49,7 +49,7 @@ def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[
 
 
 def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]:
-    """The health of a cluster as JSON (schema in docs/reference/json.md)."""
+    """Return the health of a cluster as JSON (schema in docs/reference/json.md)."""
     groups = [
         {"group": group_view.group} | describe_health(group_view, judge(group_view))
         for group_view in view.others and view.groups
@@ -69,7 +69,9 @@ def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]
 
 
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
-    """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
+    """Return a server's status as JSON (schema in docs/reference/json.md). Unlike protobuf's JSON, it keeps numbers
+    unquoted.
+    """
     return fields_of(reply, "sessions_by_ca", "group", "catalog_behind_ms", "mirrors", "evidence") | {
         "soft_exceeded": [quota.describe(account) for account in reply.soft_exceeded],
         "backup": fields_of(reply.backup) if reply.HasField("backup") else None,
@@ -146,7 +148,7 @@ def status(
     except ClientError as error:
         # Rejected credentials do not mean that the cluster is down.
         if as_json and error.exit_code == ExitCode.UNAVAILABLE:
-            view = cluster_view.silence(addresses)
+            view = cluster_view.unreachable_view(addresses)
             health = describe_health(view, judge(view))
             emit_json(health if check else health | {"nodes": [], "server": None})
         raise
@@ -190,7 +192,7 @@ def _query_cluster(addresses: Sequence[str], server: str) -> ClusterView:
     """Query all nodes. Retry briefly while a new leader has not yet read its backups or heard from its mirrors."""
     until_s = time.monotonic() + cluster_view.DEADLINE_S
     while True:
-        view = cluster_view.look_at_groups(addresses, lambda address: admin(address, cluster_view.DEADLINE_S, target=server))
+        view = cluster_view.query_all_groups(addresses, lambda address: admin(address, cluster_view.DEADLINE_S, target=server))
         if time.monotonic() > until_s or all(problem.kind is not ProblemKind.UNCONFIRMED for problem in judge(view).problems):
             return view
         time.sleep(cluster_view.DEADLINE_S / 10)

@@ -29,7 +29,7 @@ TYPES: Final = {
 
 
 def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
-    """A tree as JSON (schema in docs/reference/json.md)."""
+    """Return a tree's summary as JSON (schema in docs/reference/json.md)."""
     records: list[dict[str, Any]] = []
     for index, node in enumerate(reply.nodes):
         record: dict[str, Any] = {
@@ -49,7 +49,7 @@ def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
 
 
 def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]]:
-    """The tree as table rows, parents before their contents."""
+    """Return the tree as table rows, parents before their contents."""
     children: dict[int, list[int]] = {}
     for index, node in enumerate(reply.nodes):
         if index:

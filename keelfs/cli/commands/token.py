@@ -134,7 +134,7 @@ def show(
 
 
 def describe(token: Token, now_s: float) -> dict[str, Any]:
-    """A token as JSON (schema in docs/reference/json.md)."""
+    """Return a token as JSON (schema in docs/reference/json.md)."""
     return {
         "identity": token.identity,
         "issuer": token.issuer,
@@ -175,7 +175,7 @@ def _check_against_grant(token: Token, target: str, addresses: Sequence[str], *,
             return _narrowing_warning(token, live)
     # The junction is not followed automatically, because renewing the token must also work while the servers are unreachable.
     except BelowJunction as error:
-        message = f"this directory is in an attached volume; create the token for {error.respelled(target)}, and mount that URL"
+        message = f"this directory is in an attached volume; create the token for {error.translate(target)}, and mount that URL"
         raise ClientError(message, exit_code=ExitCode.USAGE) from error
     except ClientError as error:
         return f"the token was not compared with its grant (--offline skips this): {error}"

@@ -163,7 +163,7 @@ def _show(report: TransferReport, seconds: float, *, dry_run: bool) -> None:
 
 
 def _describe(report: TransferReport, seconds: float) -> dict[str, Any]:
-    """The result as JSON (schema in docs/reference/json.md)."""
+    """Return the report as JSON (schema in docs/reference/json.md)."""
     return {
         **{outcome.value: {"files": report.files[outcome], "bytes": report.bytes[outcome]} for outcome in Outcome},
         "reasons": [

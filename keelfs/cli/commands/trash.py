@@ -21,7 +21,7 @@ from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
-from keelfs.config.target import entered, link_advice, located, located_name, require_mount, settings_for, volume_path
+from keelfs.config.target import cross_junctions, link_advice, located, located_name, require_mount, settings_for, volume_path
 from keelfs.core.inode.protection import Losses
 from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
@@ -59,7 +59,7 @@ def remove(
         raise ClientError("--skip-trash needs an administrator's certificate; leave it out", exit_code=ExitCode.DENIED)
     else:
         local_path = located_name(target)
-        reply = remove_tree(entered(require_mount(local_path, "name one"), local_path).mountpoint, local_path)
+        reply = remove_tree(cross_junctions(require_mount(local_path, "name one"), local_path).mountpoint, local_path)
     if as_json:
         facts = {
             "files": reply.files,
@@ -201,7 +201,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
                 return TrashView(WholeTrash(client, url.volume))
     from keelfs.admin.volume import own_trash  # slow to import
 
-    return TrashView(stack.enter_context(own_trash.opened(target)))
+    return TrashView(stack.enter_context(own_trash.open_trash(target)))
 
 
 def _path_in_volume(url: VolumeUrl, to: str) -> bytes:
@@ -234,7 +234,7 @@ def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool
 
 
 def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
-    """A removed file or directory as JSON (schema in docs/reference/trash.md)."""
+    """Return a removed file or directory as JSON (schema in docs/reference/trash.md)."""
     path = view.path(item)
     return {
         "path": os.fsdecode(path if path is not None else b"?/" + item.name),

@@ -63,7 +63,7 @@ def up(
                 plan, mountpoint, say, restart=restart, metrics=metrics_address, server_options=options, raft_groups=groups
             ) as supervisor:
                 supervisor.start(store, **volume_settings)
-                ready.tell(supervisor.remarks)
+                ready.report_ready(supervisor.remarks)
                 _announce(plan, mountpoint, dashboard, "stop it with Ctrl-C")
                 code = supervisor.run()
     except Exception as error:

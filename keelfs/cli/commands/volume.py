@@ -49,7 +49,7 @@ UrlArgument = Annotated[str, typer.Argument(metavar="URL", help="keel://host[:po
 
 
 def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
-    """A volume as JSON (schema in docs/reference/json.md)."""
+    """Return a volume as JSON (schema in docs/reference/json.md)."""
     return {
         "name": volume.name,
         "id": volume.id,
@@ -286,7 +286,7 @@ def set_volume(
 
 
 def _prices(volume: admin_pb2.Volume, arguments: list[str]) -> dict[str, float]:
-    """The volume's prices after the changes that --price asks for."""
+    """Return the volume's prices with the --price arguments applied."""
     prices, known_classes = prices_in(json.loads(volume.settings_json)), StoreClasses.of(volume.settings_json).known
     for argument in arguments:
         if (match := re.fullmatch(r"([^=]+)=(\d*\.?\d+)?", argument)) is None:
@@ -417,7 +417,8 @@ def destroy_volume(
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         owner_error = _ownership_error(client, volume)
-        # In one step, because a repeated command would not know that the load was unfinished.
+        # Destroy such a volume in one call. After an interruption between two calls, a repeated command would not know that the
+        # load was unfinished.
         if owner_error or volume.loading:
             reply = client.destroy_volume(name, force=force)
             removed = _remove_objects(volume, owner_error)

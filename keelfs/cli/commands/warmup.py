@@ -52,10 +52,10 @@ def warmup(
     if not (files or report.failed or evict):  # a job that depends on this command must not start without its data
         report.stopped = "found no files; check the paths"
     # Split files only for a group, because pins and passthrough copies apply to whole files.
-    files = warming.divided(files, own_part, by_piece=group)
+    files = warming.files_of_part(files, own_part, by_piece=group)
     _run(files, action, jobs, report)
     if not (check or evict or report.stopped):
-        _confirm(files, jobs, report, group=group)
+        _recheck(files, jobs, report, group=group)
     seconds = time.monotonic() - began_s
     if as_json:
         emit_json(_describe(len(files), report, seconds, evict=evict))
@@ -92,7 +92,7 @@ def _run(files: list[WarmupFile], action: CacheAction, jobs: int, report: Warmup
         warming.run(files, action, jobs, report, advance)
 
 
-def _confirm(files: list[WarmupFile], jobs: int, report: WarmupReport, *, group: bool) -> None:
+def _recheck(files: list[WarmupFile], jobs: int, report: WarmupReport, *, group: bool) -> None:
     """Recheck how much is cached, because later files may have evicted earlier ones.
 
     A cache group is always rechecked, because the evictions of its other members are unknown. Without a group, the mount is
@@ -147,7 +147,7 @@ def _show_failures(report: WarmupReport) -> None:
 
 
 def _describe(files: int, report: WarmupReport, seconds: float, *, evict: bool) -> dict[str, Any]:
-    """The result as JSON (schema in docs/reference/json.md)."""
+    """Return the report as JSON (schema in docs/reference/json.md)."""
     return {
         "files": files,
         "bytes": report.stored,

@@ -30,7 +30,7 @@ from keelfs.protos import changelog_pb2
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
 
 
-def line(change: Change) -> str:
+def format_change(change: Change) -> str:
     """Format a change as a line of text. Names with control characters are escaped, to protect the terminal."""
     parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], f"{change.position!s:>10}", f"{change.op:<13}"]
     parts.append(" -> ".join(_path_text(change.volume, path) for path in (change.path, change.new_path) if path is not None))
@@ -161,7 +161,7 @@ def watch(
             else [changes]
         )
         for change in _merged(sources) if cross and not history else chain(*sources):
-            print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
+            print(json.dumps(change.as_json()) if as_json else format_change(change), flush=not history)
         _report_gap(changes, volume)
 
 

@@ -1,1 +1,1 @@
-"""`keelfs top`: readings of a cluster, their layout, and the terminal."""
+"""`keelfs top`: polls a cluster, lays out the results, and drives the terminal."""

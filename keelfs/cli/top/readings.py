@@ -62,7 +62,7 @@ class ClusterPoller:
     def read(self, sort: str, limit: int) -> Reading:
         view = None
         try:
-            view = cluster_view.look_at_groups(self._addresses, self._node, self._groups)
+            view = cluster_view.query_all_groups(self._addresses, self._node, self._groups)
             self._addresses = list(dict.fromkeys([*self._addresses, *(node.admin for node in view.nodes)]))
             self._groups = view.listed
             if not any(group.leader for group in view.groups):
@@ -83,7 +83,7 @@ class ClusterPoller:
 
 
 def describe(reading: Reading) -> dict[str, Any]:
-    """A complete reading as JSON (schema in docs/reference/json.md)."""
+    """Return a complete reading as JSON (schema in docs/reference/json.md)."""
     assert reading.view is not None
     verdict = judge(reading.view)
     health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}

@@ -1,4 +1,4 @@
-"""Lays out a reading to fit a terminal. A narrow terminal drops columns, and a short one the last rows of each table."""
+"""Lays out a reading to fit the terminal, by dropping columns if it is narrow, and the last rows of tables if it is short."""
 
 from __future__ import annotations
 

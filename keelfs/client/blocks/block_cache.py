@@ -157,7 +157,7 @@ class _Drive:
         if self._chore is not None and not self._chore.done():
             return
         if not self.is_out:
-            self._chore = self._keeper.run(self._unless_out, CacheDisk.tend)
+            self._chore = self._keeper.run(self._unless_out, CacheDisk.maintain)
         elif health.is_idle and health.ticks >= self._probe_tick:
             self._chore = self._keeper.run(self.disk.probe)
             self._chore.add_done_callback(self._probed)
@@ -193,7 +193,7 @@ class _Drive:
     def _probed(self, probe: asyncio.Future[bool]) -> None:
         if probe.result() and not self._is_closed:
             _log.info("a cache disk works again", directory=str(self.disk.directory))
-            self.disk.health.forgive()
+            self.disk.health.clear_faults()
             self.is_out = False
         else:
             self._probe_later()

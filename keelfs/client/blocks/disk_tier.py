@@ -32,8 +32,9 @@ _SHORT_BYTES: Final = 4 * SEGMENT_BYTES
 
 
 class DiskTier:
-    """The Tier of the disk cache. It calls `missed` for each fetch that it passes to `further`. Queued writes
-    reserve `memory`.
+    """The Tier of the disk cache.
+
+    It calls `missed` for each fetch that it passes to `further`, the next tier. Queued writes reserve space in `memory`.
     """
 
     def __init__(
@@ -175,7 +176,7 @@ class DiskTier:
             segments = self._codec.read_range(file.read, self._objects.block(key), *span.segments)
         finally:
             stays_open = segments is not None and span.end - span.start <= _SHORT_BYTES
-            self._open.leave(ref, file._replace(trailer=segments and segments.trailer), stays_open=stays_open)
+            self._open.keep_or_close(ref, file._replace(trailer=segments and segments.trailer), stays_open=stays_open)
         return segments and BlockData(span.start, segments.payload, is_on_disk=True)
 
 

@@ -27,7 +27,7 @@ class BlockRef(NamedTuple):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Fragment:
-    """The bytes from `start` to `end` of a block. `unread`: how many of them a stream has yet to read."""
+    """The bytes from `start` to `end` of a block, of which a stream has yet to read `unread`."""
 
     ref: BlockRef
     start: int
@@ -161,9 +161,7 @@ class WriteBudget:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether more than half of the limit is data whose upload has not started, so that writers must flush before they
-        wait.
-        """
+        """Whether writers must flush before they wait, because data that is not being uploaded exceeds half of the limit."""
         return self.used - self.uploading > self.limit_bytes // 2
 
     def take(self, size: int) -> None:

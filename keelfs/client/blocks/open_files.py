@@ -54,7 +54,10 @@ class CacheFile(NamedTuple):
 
 
 class OpenCacheFiles:
-    """The open cache files. A disk's threads call `leave`. Only the event loop may use the other methods and the files."""
+    """The open cache files.
+
+    A disk's threads call `keep_or_close`. Only the event loop may call the other methods, and use the files that they return.
+    """
 
     def __init__(self, block_bytes: int, descriptors: int) -> None:
         """`descriptors` is the process's limit of open files."""
@@ -71,7 +74,7 @@ class OpenCacheFiles:
     def is_half_full(self) -> bool:
         return len(self._open) >= self._open_max // 2
 
-    def leave(self, ref: BlockRef, file: CacheFile, *, stays_open: bool) -> None:
+    def keep_or_close(self, ref: BlockRef, file: CacheFile, *, stays_open: bool) -> None:
         """Take ownership of a file. Keep it open if `stays_open` is set and there is room, and otherwise close it."""
         if not (stays_open and self._descriptors.acquire(blocking=False)):
             with contextlib.suppress(OSError):

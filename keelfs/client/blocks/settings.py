@@ -53,8 +53,9 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """The size above which the files of a burst (lease/batcher.py) are packed. It is the inline size if that exceeds the
-        default.
+        """The size above which the files of a burst (lease/batcher.py) go into packs instead of being stored inline.
+
+        This is at most 1 KiB, unless the volume's inline size was raised above the default. Then it is the inline size.
         """
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 

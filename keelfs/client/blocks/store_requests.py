@@ -23,7 +23,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.fair_shares import FairPace, FairTurns
-from keelfs.objects.object_store import ObjectStoreError, once
+from keelfs.objects.object_store import ObjectStoreError, without_retries
 
 T = TypeVar("T")
 
@@ -72,8 +72,9 @@ class Hedging:
 
 
 def _size_class(size: int) -> int:
-    """Return the size class. Each spans a factor of four, but all sizes below 256 KiB share one, because latency dominates
-    there.
+    """Return the size class of a request.
+
+    Each class spans a factor of four. All sizes below 256 KiB share one class, because latency dominates there.
     """
     return ((size >> 18).bit_length() + 1) // 2
 
@@ -145,15 +146,16 @@ class StoreRequests:
         return ObjectStoreError(message, transient=True)
 
     async def _race(self, request: Callable[[], T], size: int, remaining_s: float) -> T:
-        """Run the request, and hedge it if it is late. Return the first result within `remaining_s`, or raise the
-        last error.
+        """Run the request, and hedge it if it is late.
+
+        Returns the first result that arrives within `remaining_s`. Otherwise raises the last error, or a timeout.
         """
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         running: list[asyncio.Future[T]] = []
         timer: Timer
 
         def start() -> None:
-            running.append(self.workers.run(once, request))
+            running.append(self.workers.run(without_retries, request))
             running[-1].add_done_callback(on_done)
 
         def hedge() -> None:

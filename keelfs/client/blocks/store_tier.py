@@ -94,20 +94,20 @@ class StoreTier:
         if span == (0, ref.size):
             data = get(key, 0, None)
             return BlockData(0, self._codec.decode(data, block_id), data, is_from_store=True)
-        if (block_data := self._load_in_place(key, span, look=False)) is not None:
+        if (block_data := self._load_in_place(key, span, query_store=False)) is not None:
             return block_data
         try:
             segments = self._codec.read_range(partial(get, key), block_id, *span.segments, trailer)
         except BlockCorrupt:
-            if (block_data := self._load_in_place(key, span, look=True)) is not None:
+            if (block_data := self._load_in_place(key, span, query_store=True)) is not None:
                 return block_data
             raise
         assert segments is not None  # a store raises an error where a cache returns None
         return BlockData(span.start, segments.payload, segments, is_from_store=True)
 
-    def _load_in_place(self, key: str, span: BlockSpan, *, look: bool) -> BlockData | None:
+    def _load_in_place(self, key: str, span: BlockSpan, *, query_store: bool) -> BlockData | None:
         """Read a span in place from a foreign object. Return None for any other block, which includes all encrypted blocks."""
         if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
             return None
-        data = self._in_place.read_in_place(key, span.start, span.end - span.start, look=look)
+        data = self._in_place.read_in_place(key, span.start, span.end - span.start, query_store=query_store)
         return None if data is None else BlockData(span.start, memoryview(data), is_from_store=True)

@@ -63,7 +63,7 @@ async def renewing_urls(request: Callable[[], Awaitable[T]]) -> T:
 
 
 class UrlSource:
-    """One mount's cache of presigned URLs. Only `known` may be called from other threads. `clock`: monotonic seconds."""
+    """One mount's cache of presigned URLs. Only `known` may be called from other threads. `clock` is monotonic."""
 
     def __init__(self, client: MetaClient, clock: Callable[[], float]) -> None:
         self._client = client
@@ -91,7 +91,7 @@ class UrlSource:
         return response.urls[0].key
 
     async def for_writing(self, ref: BlockRef, stored_bytes: int = 0, storage_class: str = "") -> None:
-        """Get the URLs for a block of a slice that is not committed yet. `stored_bytes`: the length of the object to write."""
+        """Get the URLs for a block of an uncommitted slice. `stored_bytes` is the length of the object to write."""
         key = self._objects.key(*ref)
         async with self._slice_locks.setdefault(ref.slice, asyncio.Lock()):
             urls = self.known(key)

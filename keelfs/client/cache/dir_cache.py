@@ -64,9 +64,9 @@ class DirCache:
             self.grown(directory, _DIRECTORY_WEIGHT)
         return directory
 
-    def made(self, ino: int) -> None:
+    def mark_empty(self, ino: int) -> None:
         """Record that a directory is empty, because this mount has just created it."""
-        self.at(ino).made()
+        self.at(ino).mark_empty()
 
     def drop(self, ino: int) -> None:
         """Drop a directory that was removed."""
@@ -196,7 +196,7 @@ class DirCache:
         for directory in [*self._dirs.values()] * 2:  # the second round drops directories that were in use as well
             if weight <= target:
                 return
-            if directory.asking or directory.filling or self._dirs.get(directory.ino) is not directory:
+            if directory.requests_in_flight or directory.filling or self._dirs.get(directory.ino) is not directory:
                 continue
             if directory.used:
                 directory.used = False

@@ -52,7 +52,7 @@ class CachedDirectory:
     unplaced: int = 0
     era: int = 0  # counts restarts of the listing; a page requested in an earlier era is not part of it
     marks: Overtakes[bytes] = field(default_factory=Overtakes)
-    asking: int = 0
+    requests_in_flight: int = 0
     page: asyncio.Task[FsError | None] | None = None  # the page that is being read
     filling: bool = False
     used: bool = True
@@ -112,12 +112,12 @@ class CachedDirectory:
         self._unsettled.discard(name)
         if self.filter is not None:
             self.filter.add(name)
-        if self.complete or self.asking or self.cursor > self.base:
+        if self.complete or self.requests_in_flight or self.cursor > self.base:
             self.doubt.add(name)
             self._torn = True
             if item is not None:
                 self.withhold(item._replace(attr=None))
-        if self.asking:
+        if self.requests_in_flight:
             self.marks.mark(name)
         if len(self.doubt) > _DOUBT_MAX:
             self.forget()
@@ -139,17 +139,17 @@ class CachedDirectory:
 
     def ask(self) -> int:
         """Count a request about this directory that is being sent. Returns the tick to pass to `marks.hit`."""
-        self.asking += 1
+        self.requests_in_flight += 1
         return self.marks.tick
 
     def answered(self) -> None:
-        self.asking -= 1
-        if not self.asking:
-            self.marks.quiet()
+        self.requests_in_flight -= 1
+        if not self.requests_in_flight:
+            self.marks.clear_marks()
 
     def changed(self, name: bytes) -> None:
         """Mark in-flight answers as outdated for a name that this mount has changed."""
-        if self.asking:
+        if self.requests_in_flight:
             self.marks.mark(name)
 
     # the listing
@@ -224,7 +224,7 @@ class CachedDirectory:
         del self._cookies[:passed], self._items[:passed]
         self.base = cookie
 
-    def left(self, cookie: int) -> int:
+    def count_after(self, cookie: int) -> int:
         """The approximate number of known entries after `cookie`."""
         return len(self._cookies) - bisect_right(self._cookies, cookie)
 
@@ -241,7 +241,7 @@ class CachedDirectory:
             self.doubt -= self._unsettled
             self._unsettled = set()
 
-    def made(self) -> None:
+    def mark_empty(self) -> None:
         """Mark the listing of a new, empty directory as complete."""
         self.complete = True
         self.cursor = END

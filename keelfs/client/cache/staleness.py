@@ -44,7 +44,7 @@ class Overtakes(Generic[K]):
         """Whether `hit` is true for every key, also for those that have not changed."""
         return tick < self._floor
 
-    def quiet(self) -> None:
+    def clear_marks(self) -> None:
         """Drop the marks. Call this only when no request is in flight."""
         if self._marked:
             self._marked = {}

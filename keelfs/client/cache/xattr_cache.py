@@ -27,7 +27,7 @@ class AbsentXattrs:
     def __init__(self) -> None:
         self._absent: Recent[int, int] = Recent(_LIMIT)
 
-    def knows(self, ino: int, name: bytes) -> bool:
+    def is_absent(self, ino: int, name: bytes) -> bool:
         bit = _BITS.get(name)
         return bit is not None and bool((self._absent.get(ino) or 0) & bit)
 

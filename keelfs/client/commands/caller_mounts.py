@@ -91,7 +91,7 @@ class MountedTree:
 
     def cannot_see(self, caller: Caller) -> bool:
         """Whether the caller is in a process namespace that our /proc does not show."""
-        return not permission.is_numbered(caller.pid) or (self.is_passed and not permission.is_identified(caller))
+        return not permission.is_valid_pid(caller.pid) or (self.is_passed and not permission.is_identified(caller))
 
     async def require_at(self, place: bytes, mount: MetaClient, top: int) -> int:
         """Check that `place` resolves to the directory `top` of the volume of `mount`, or raise ClientError.
@@ -112,7 +112,7 @@ class MountedTree:
                     return kernel_ino
         raise _refusal("the directory was moved or removed, or the grant does not reach it; check it, or mount it again")
 
-    async def ways_to(self, mounts: CallerMounts, place: bytes, read_s: float) -> EntryNames:
+    async def entries_leading_to(self, mounts: CallerMounts, place: bytes, read_s: float) -> EntryNames:
         """Return the directory entries on the paths to the inner mounts. Renaming one could move a mount into `place`.
 
         Raises ClientError if that may have happened since the table was read at `read_s`. Lookups can raise FsError.
@@ -140,7 +140,7 @@ class MountedTree:
     def mounts_of(self, pid: int, fd: int) -> CallerMounts:
         """Read the mounts of a process that waits for our answer, and has the directory open as `fd`. Blocking."""
         with contextlib.suppress(OSError), self._cpu.working() as pause:
-            fdinfo = descriptor_facts(pid, fd) if self.device else {}
+            fdinfo = read_fdinfo(pid, fd) if self.device else {}
             if "ino" not in fdinfo and not _has_fixed_mounts(pid):
                 return CallerMounts()
             first_table = _table_of(pid)
@@ -153,8 +153,9 @@ class MountedTree:
         return CallerMounts()
 
     def _parse_table(self, raw: bytes, fdinfo: dict[str, str]) -> CallerMounts:
-        """Extract the descriptor's mount and its inner mounts from a table. If it is unknown, use every mount that
-        may be ours.
+        """Extract the descriptor's mount and the mounts inside it from a mount table.
+
+        If `fdinfo` does not identify that mount, use every mount that may be ours.
         """
         table = list(parse_mounts(table_lines(raw)))
         inner = set[InnerMount]()
@@ -197,7 +198,7 @@ async def _child_of(meta: MetaClient, parent: int, name: bytes) -> int:
     return Attr((await meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name)))).attr).ino
 
 
-def descriptor_facts(pid: int | str, fd: int) -> dict[str, str]:
+def read_fdinfo(pid: int | str, fd: int) -> dict[str, str]:
     """Return the first fields of proc_pid_fdinfo(5), or {} without permission to trace the process. Raises OSError."""
     with contextlib.suppress(PermissionError), open(f"/proc/{pid}/fdinfo/{fd}", errors="replace") as file:
         lines = [line.partition(":") for line in file.read(1024).split("\n")]

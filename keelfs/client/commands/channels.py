@@ -158,10 +158,12 @@ class _Channel:
                 if self.mounts is not None and not self._mount.attachment.snapshot:  # UserSession.open refuses snapshots
                     ino = await self._tree.require_at(command.open.place, self._mount, self.top)
                     self._read_only_part = self.mounts.read_only_part(os.fsdecode(command.open.place), ino)
-                    self._entries_to_mounts = await self._tree.ways_to(self.mounts, command.open.place, self._began_s)
+                    self._entries_to_mounts = await self._tree.entries_leading_to(
+                        self.mounts, command.open.place, self._began_s
+                    )
                 mode = Mode.READ_ONLY if self._read_only_part else self.mode
                 self._session = await UserSession.open(self._mount, self._user, self.top, mode, command.open)
-                return self._session.described()
+                return self._session.open_reply()
         return command_pb2.CommandReply(response=await self._session.relay(command.request, self._tree.listing_turns))
 
 

@@ -111,7 +111,7 @@ class UserSession:
     async def close(self) -> None:
         await self._meta.close()
 
-    def described(self) -> command_pb2.CommandReply:
+    def open_reply(self) -> command_pb2.CommandReply:
         """Build the reply to OpenSession. It has the user's IDs in the volume, which may differ from those in a container."""
         terms, user = self._meta.terms, self._user
         users, groups = (terms.users, terms.groups) if terms.squash else ((user.uid,), (user.gid, *user.groups))

@@ -17,7 +17,7 @@ _log = get_logger(__name__)
 
 
 class _PathFinder(Protocol):
-    async def find_anew(self, ino: int) -> str:
+    async def find_current(self, ino: int) -> str:
         """Search for the present path of an inode."""
 
 
@@ -39,5 +39,5 @@ class ArchivedReads:
             self._tasks.start(self._warn(ino))
 
     async def _warn(self, ino: int) -> None:
-        path = f"[inode {ino}]" if self.paths is None else await self.paths.find_anew(ino)
+        path = f"[inode {ino}]" if self.paths is None else await self.paths.find_current(ino)
         _log.warning("cannot read an archived file; bring it back with `keelfs file recall`", path=path, reads=self._count)

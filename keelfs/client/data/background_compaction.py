@@ -128,8 +128,9 @@ class BackgroundCompaction:
         deadline.cancel()
 
     def _appended(self, ino: int, size: int, length: int, is_inline: bool) -> None:
-        """Queue the chunk if this append has crossed a multiple of the check interval, a power of two that grows
-        with `length`.
+        """Queue the chunk if this append has taken the file's size past a multiple of the check interval.
+
+        The interval is a power of two that grows with `length`.
         """
         interval = max(_APPENDS * length, min(_INLINE_APPENDS * length, _INLINE_BYTES) if is_inline else 0)
         if size % (1 << (interval - 1).bit_length()) < length:

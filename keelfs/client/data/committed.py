@@ -78,9 +78,7 @@ class CommittedData:
         return self._allocated - before
 
     async def next_chunk(self, chunk: int) -> int:
-        """Return the first chunk from `chunk` on that has committed data. If there is none, the result is beyond the file's
-        end.
-        """
+        """Return the first chunk from `chunk` on that has committed data, or a chunk beyond the end of the file if none has."""
         while True:
             epoch = self._epoch
             next_chunk = await self._service.next_chunk(self._ino, chunk)

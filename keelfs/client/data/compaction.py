@@ -39,7 +39,7 @@ _MERGED_BYTES: Final = 1 << 20
 _INLINE_SLICE_BYTES: Final = 8 << 10
 
 
-class Worth(NamedTuple):
+class Thresholds(NamedTuple):
     """The thresholds at which a compaction is worthwhile. It must meet one of two conditions:
 
     - It removes at least `fewer` extents and slices, and copies at most `bytes_for_each` bytes for each of them.
@@ -54,8 +54,8 @@ class Worth(NamedTuple):
 
 
 #: Thresholds for compaction on request, and for a mount's background compaction.
-ON_REQUEST: Final = Worth(1, 1 << 26, 1, 0.0)
-IN_BACKGROUND: Final = Worth(512, 32 << 10, 4 << 20, 0.5, merges=True)
+ON_REQUEST: Final = Thresholds(1, 1 << 26, 1, 0.0)
+IN_BACKGROUND: Final = Thresholds(512, 32 << 10, 4 << 20, 0.5, merges=True)
 
 
 class Range(NamedTuple):
@@ -86,7 +86,7 @@ class CompactionPlan(NamedTuple):
 def plan(
     extents: Sequence[SliceExtent],
     block_bytes: int,
-    worth: Worth,
+    thresholds: Thresholds,
     extents_max: int = EXTENTS_MAX,
     shared: Container[int] = (),
     fixed: Container[int] = (),
@@ -95,14 +95,14 @@ def plan(
 
     `shared` are the slices that other chunks also use. The slices in `fixed` must not be copied.
     """
-    worth = worth._replace(fewer=min(worth.fewer, max(extents_max // 4, 1)))
+    thresholds = thresholds._replace(fewer=min(thresholds.fewer, max(extents_max // 4, 1)))
     live: Counter[int] = Counter()
     for extent in extents:
         live[extent.slice] += extent.length
     packs = {extent.slice for extent in extents if extent.slice in shared and extent.size <= block_bytes}
     retained = packs | {extent.slice for extent in extents if _stays(extent, live, block_bytes)}
     for start in range(0, len(extents), extents_max):
-        part_plan = _plan_part(extents[start : start + extents_max], live, retained, packs, fixed, block_bytes, worth)
+        part_plan = _plan_part(extents[start : start + extents_max], live, retained, packs, fixed, block_bytes, thresholds)
         if part_plan is not None:
             return part_plan
     return None
@@ -197,7 +197,7 @@ def _plan_part(
     packs: set[int],
     fixed: Container[int],
     block_bytes: int,
-    worth: Worth,
+    thresholds: Thresholds,
 ) -> CompactionPlan | None:
     """Plan the compaction of one part of a chunk. Return None if it gains too little.
 
@@ -222,8 +222,8 @@ def _plan_part(
     fewer = before - len(ranges) - 1
     freed = sum(extent.size - live[extent.slice] for extent in emptied.values())
     copied = sum(span.length for span in ranges)
-    is_simpler = fewer >= worth.fewer and copied <= fewer * worth.bytes_for_each
-    if not is_simpler and (freed < worth.freed_bytes or freed < worth.freed_part * copied):
+    is_simpler = fewer >= thresholds.fewer and copied <= fewer * thresholds.bytes_for_each
+    if not is_simpler and (freed < thresholds.freed_bytes or freed < thresholds.freed_part * copied):
         return None
     first, end = ranges[0].pos, sum(ranges[-1])
     return CompactionPlan(ranges, [extent for extent in part if first <= extent.pos < end], len(emptied), freed)

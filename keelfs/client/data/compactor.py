@@ -20,7 +20,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data import compaction
 from keelfs.client.data.block_source import BlockSource
-from keelfs.client.data.compaction import CompactionPlan, Worth
+from keelfs.client.data.compaction import CompactionPlan, Thresholds
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges
@@ -66,7 +66,7 @@ class Compactor:
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
 
-    async def compact(self, ino: int, chunk: int, worth: Worth) -> Gain:
+    async def compact(self, ino: int, chunk: int, thresholds: Thresholds) -> Gain:
         """Compact a chunk until nothing in it is worth copying.
 
         Raises FsError. EAGAIN means that the chunk keeps changing, even when only a few extents are copied at a time.
@@ -75,10 +75,10 @@ class Compactor:
         while True:
             chunk_map = await self._service.read_with_owners(ino, chunk)
             plan = compaction.plan(
-                chunk_map.extents, self._block_bytes, worth, extents_max, chunk_map.owners, chunk_map.classes
+                chunk_map.extents, self._block_bytes, thresholds, extents_max, chunk_map.owners, chunk_map.classes
             )
             is_last = plan is None  # merge only once, because a busy log would always have more
-            if is_last and worth.merges:
+            if is_last and thresholds.merges:
                 plan = compaction.merge(chunk_map.extents, extents_max, chunk_map.classes)
             if plan is None:
                 return gain
@@ -121,10 +121,15 @@ class Compactor:
                     continue
             return True
 
-    def estimate(self, chunk_map: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
+    def estimate(self, chunk_map: ChunkMap, thresholds: Thresholds) -> tuple[Gain, ChunkMap]:
         """Return what `compact` would gain, and the chunk map without the extents that it would copy."""
         plan = compaction.plan(
-            chunk_map.extents, self._block_bytes, worth, max(len(chunk_map.extents), 1), chunk_map.owners, chunk_map.classes
+            chunk_map.extents,
+            self._block_bytes,
+            thresholds,
+            max(len(chunk_map.extents), 1),
+            chunk_map.owners,
+            chunk_map.classes,
         )
         if plan is None:
             return Gain(), chunk_map

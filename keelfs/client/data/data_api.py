@@ -62,7 +62,7 @@ class FileData(Protocol):
     def append_at(self) -> int:
         """The offset at which to write an append. The commit decides its real offset: after data appended by others."""
 
-    def mixes(self, offset: int, length: int, append: bool) -> bool:
+    def needs_flush_before(self, offset: int, length: int, append: bool) -> bool:
         """Whether to flush before this write, so that appended and other data are not mixed."""
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:

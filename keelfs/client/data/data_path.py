@@ -85,7 +85,7 @@ class StoreDataPath:
         )
         self.compacts = True  # enables background compaction
         self._compaction = BackgroundCompaction(self, self._clock, settings.inline_bytes)
-        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
+        self._hooks = FileHooks(self._dirtied, self._on_buffer_full, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: set[StoredFile] = set()
@@ -165,8 +165,8 @@ class StoreDataPath:
         if not self._alarm.is_set:
             self._alarm.set(_TICK_S)
 
-    def _pressed(self) -> None:
-        """Flush the oldest file, because the buffer is full and nothing is being uploaded."""
+    def _on_buffer_full(self) -> None:
+        """Flush the oldest file, because the buffer is full and too little of it is being uploaded."""
         for file in self._due_s:
             if file not in self._flushing:
                 self._flush_in_background(file)

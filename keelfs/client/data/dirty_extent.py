@@ -27,9 +27,10 @@ PACK_EXTENTS_MAX: Final = 900
 
 
 @dataclass(frozen=True, slots=True)
-class KeptWrites:
-    """A block that consists of views of `bytes` objects. These are immutable, so a thread can copy them just before
-    the upload.
+class UncopiedWrites:
+    """A block that consists of views of the callers' `bytes` objects.
+
+    These are immutable, so copying them can be left to a thread, just before the upload.
     """
 
     block_bytes: int
@@ -37,9 +38,10 @@ class KeptWrites:
     length: int = 0
     buffer_bytes: int = 0  # of the objects that the views keep alive
 
-    def extended(self, start: int, part: memoryview) -> KeptWrites | None:
-        """Return this block with `part` appended. Return None if the part must be copied now, or the views would retain 1.5
-        blocks.
+    def extended(self, start: int, part: memoryview) -> UncopiedWrites | None:
+        """Return this block with `part` appended, or None if the part must be copied now.
+
+        Only a view of a large `bytes` object can be appended, and only while the views retain less than 1.5 blocks of memory.
         """
         size = len(part.obj) if type(part.obj) is bytes else 0
         is_at_end = start == self.length
@@ -47,7 +49,7 @@ class KeptWrites:
         wastes_little = self.buffer_bytes + size < self.block_bytes * 3 // 2
         if not (is_at_end and is_large_and_immutable and wastes_little):
             return None
-        return KeptWrites(self.block_bytes, (*self.parts, part), start + len(part), self.buffer_bytes + size)
+        return UncopiedWrites(self.block_bytes, (*self.parts, part), start + len(part), self.buffer_bytes + size)
 
     def joined(self) -> memoryview:
         """Copy the parts into a buffer that fits the block's object."""
@@ -65,7 +67,7 @@ class DirtyExtent:
     appended: bool = False
     use: int = 0  # less than `length` if a truncation has cut frozen bytes
     write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
-    blocks: list[bytearray | memoryview | KeptWrites | None] = field(default_factory=list)  # None: uploaded
+    blocks: list[bytearray | memoryview | UncopiedWrites | None] = field(default_factory=list)  # None: uploaded
     length: int = 0  # of all its blocks
     frozen: int = 0  # bytes from the start that cannot change any more
     gone: bool = False  # committed or discarded: nothing is left to do
@@ -87,10 +89,10 @@ class DirtyExtent:
             if number == len(self.blocks):
                 self.blocks.append(bytearray())
             part = data[: size - start]
-            before = self.held(number)
+            before = self.memory_bytes(number)
             if not self._append_without_copy(number, start, part):
                 self._put_in_block(number, start, part)
-            grown += self.held(number) - before
+            grown += self.memory_bytes(number) - before
             offset += len(part)
             data = data[len(part) :]
         self.length = max(offset, self.length)
@@ -104,16 +106,16 @@ class DirtyExtent:
         """Add data to a block that is likely to fill, without a copy. Returns whether that was possible."""
         block = self.blocks[number]
         if not block and self._is_likely_to_fill(number, len(part)):
-            block = KeptWrites(self.block_bytes)
-        if type(block) is not KeptWrites or (extended := block.extended(start, part)) is None:
+            block = UncopiedWrites(self.block_bytes)
+        if type(block) is not UncopiedWrites or (extended := block.extended(start, part)) is None:
             return False
         self.blocks[number] = extended
         return True
 
     def block(self, number: int) -> bytearray | memoryview | None:
-        """Return a block's data in one buffer, or None if it is uploaded. Joins kept writes first, which copies them."""
+        """Return a block's data in one buffer, or None if it is uploaded. UncopiedWrites are joined first."""
         block = self.blocks[number]
-        if isinstance(block, KeptWrites):
+        if isinstance(block, UncopiedWrites):
             block = self.blocks[number] = block.joined()
         return block
 
@@ -146,7 +148,7 @@ class DirtyExtent:
         self.length = length
         return before - self.unfrozen_bytes
 
-    def held(self, number: int) -> int:
+    def memory_bytes(self, number: int) -> int:
         """Return the bytes of memory that a block takes. Not valid for the extents of a pack."""
         block = self.blocks[number]
         if block is None:
@@ -161,7 +163,7 @@ class DirtyExtent:
     @property
     def unfrozen_bytes(self) -> int:
         """The memory of the blocks that no upload has taken over."""
-        return sum(map(self.held, range(-(-self.frozen // self.block_bytes), len(self.blocks))))
+        return sum(map(self.memory_bytes, range(-(-self.frozen // self.block_bytes), len(self.blocks))))
 
     def uploaded(self, number: int) -> None:
         self.blocks[number] = None
@@ -227,7 +229,7 @@ class Pack:
     def gone(self) -> bool:
         return all(extent.gone for extent in self.extents)
 
-    def held(self, number: int) -> int:
+    def memory_bytes(self, number: int) -> int:
         """Return the bytes of memory charged for the pack, which equal those that its extents took. `number` is always 0."""
         return 0 if self.blocks[number] is None else self._held
 

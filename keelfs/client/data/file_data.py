@@ -40,13 +40,13 @@ _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
 class FileHooks(NamedTuple):
     """Callbacks from a file to the data path.
 
-    `pressed` asks for a flush, because the write buffer is full. `committed` gets the new attributes, the committed slices, the
-    number of bytes that they replaced, and whether appended data was moved to another offset than this mount had assumed. For
-    `relieve`, see Compactor.relieve.
+    `buffer_full` asks for a flush. `committed` gets the new attributes, the committed slices, the number of bytes that they
+    replaced, and whether appended data was moved to another offset than this mount had assumed. For `relieve`, see
+    Compactor.relieve.
     """
 
     dirtied: Callable[[StoredFile], None]
-    pressed: Callable[[], None]
+    buffer_full: Callable[[], None]
     committed: Callable[[Attr, Sequence[SliceToCommit], int, bool], None]
     closed: Callable[[StoredFile], None]
     relieve: Callable[[int, int], Awaitable[bool]]
@@ -75,7 +75,7 @@ class StoredFile:
     @cached_property
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
-        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
+        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.buffer_full, self._committed_now, self.relieve)
         writer = Writer(self.ino, self._settings, self._service, uploader, budget, writer_hooks, self._log, self.parent)
         small, self._small = self._small, None
         if small is not None:
@@ -142,7 +142,7 @@ class StoredFile:
         if self._log is not None:
             self._log.dated(time_ns)
 
-    def mixes(self, offset: int, length: int, append: bool) -> bool:
+    def needs_flush_before(self, offset: int, length: int, append: bool) -> bool:
         if self._small is not None and not append:
             return False
         dirty = self._writer.dirty

@@ -32,7 +32,7 @@ _log = get_logger(__name__)
 
 
 class Keyring:
-    """A volume's data keys. Without a `source`, the codec handles only plain blocks. `clock`: monotonic seconds."""
+    """A volume's data keys. Without a `source`, the codec handles only plain blocks. `clock` returns monotonic seconds."""
 
     def __init__(self, settings: VolumeSettings, source: KeySource | None, clock: Callable[[], float] = time.monotonic) -> None:
         self.codec = Codec()

@@ -105,11 +105,10 @@ class ReadAhead:
         self._reserved = 0
 
     def plan(self, stream: ReadStream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
-        """Return the start and the end of the range to prefetch now, which may be empty. The caller rounds it up to
-        `stream.unit`.
+        """Return the start and the end of the range to prefetch now, which may be empty.
 
-        `offset` is that of the stream's last read, and `waits` is true if that read cannot be answered at once. `stop` comes
-        from Streams.stop_of.
+        The caller rounds the range up to `stream.unit`. `offset` is that of the stream's last read, and `waits` is true if that
+        read cannot be answered at once. `stop` comes from Streams.stop_of.
         """
         if stream.next >= stop:  # also the only read of a small file
             self.end((stream,))

@@ -180,8 +180,8 @@ class Uploader:
             put_in_class(self._store, key, (encoded.data,), storage_class)
         except ObjectExists as exists:  # an earlier flush may have stored the same payload, encrypted with another key
             block_id = BlockId(self._settings.uuid, *ref)
-            if not self._settings.codec.holds(exists.found, block_id, payload):
+            if not self._settings.codec.holds(exists.contents, block_id, payload):
                 raise
-            self._store.put(key, (exists.found,))  # a second store may still lack it
-            return Encoded(exists.found, prove(exists.found, block_id))
+            self._store.put(key, (exists.contents,))  # a second store may still lack it
+            return Encoded(exists.contents, prove(exists.contents, block_id))
         return encoded

@@ -112,10 +112,10 @@ class VolumeStore:
         get = store.get_again if isinstance(store, SecondCopies) else store.get
         return self._followed(key, self._timed("get", lambda: get(key, offset, length)), offset, length)
 
-    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
+    def read_in_place(self, key: str, start: int, length: int, *, query_store: bool) -> Buffer | None:
         """Read a range of a block from its imported object; None if it has no known reference (see InPlaceReads)."""
         target = self._references.get(key)
-        if target is None and look and (target := self.reference(key)) is not None:
+        if target is None and query_store and (target := self.reference(key)) is not None:
             self._references.put(key, target)
         return None if target is None else self._from_source(target, start, length)
 

@@ -36,7 +36,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.data.dirty import DirtyFile
-from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, KeptWrites
+from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, UncopiedWrites
 from keelfs.client.data.uploader import Uploader, upload_failure
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.write_classes import CLASS_BYTES_MIN
@@ -68,8 +68,9 @@ class WriteLog(Protocol):
         """Record the mtime that the next commit will set."""
 
     def commits(self, mark: int, appended_end: int) -> None:
-        """Record what the next commit covers: the appends up to `appended_end` or, if that is 0, the other writes
-        up to `mark`.
+        """Record what the next commit covers.
+
+        It covers the appends up to the offset `appended_end`. If that is 0, it covers the other writes up to `mark`.
         """
 
     def stored(self, mark: int) -> None:
@@ -80,14 +81,14 @@ class WriterHooks(NamedTuple):
     """The callbacks of a writer.
 
     - `dirtied` is called when a clean file becomes dirty.
-    - `pressed` is called when the buffer is full, and waiting alone will not empty it.
+    - `buffer_full` is called when the buffer is full, and waiting alone will not empty it.
     - `committed` is called in the step that drops the committed extents. Its last argument is true if appended data was stored
       at another offset than this mount had assumed.
     - `relieve` is FileData.relieve.
     """
 
     dirtied: Callable[[], None]
-    pressed: Callable[[], None]
+    buffer_full: Callable[[], None]
     committed: Callable[[Attr, Sequence[SliceToCommit], bool], None]
     relieve: Callable[[int], Awaitable[bool]]
 
@@ -230,12 +231,12 @@ class Writer:
         loop = asyncio.get_running_loop()
         for carrier, number in ready:
             if not carrier.gone:
-                self._budget.whole.uploading += carrier.held(number)
+                self._budget.whole.uploading += carrier.memory_bytes(number)
                 carrier.uploads.append(loop.create_task(self._upload(carrier, number)))
 
     async def _upload(self, carrier: Carrier, number: int) -> None:
         USER.set(self._budget.user)  # a timer or another user may have begun the flush
-        size = carrier.held(number)
+        size = carrier.memory_bytes(number)
         try:
             if not carrier.slice:
                 await self._assign_slice_id(carrier)
@@ -257,7 +258,7 @@ class Writer:
         """Upload a block into the directory's storage class, or else into the default class. Returns its digest."""
         payload, classes = carrier.blocks[number], self._service.write_classes
         assert payload is not None
-        if isinstance(payload, KeptWrites):
+        if isinstance(payload, UncopiedWrites):
             assert isinstance(carrier, DirtyExtent)
             joined: memoryview = await self._uploader.workers.run(payload.joined)
             payload = carrier.blocks[number] = joined
@@ -291,7 +292,7 @@ class Writer:
         for carrier in _carriers(extents):
             numbers, carrier.failed, carrier.error = carrier.failed, [], None
             for number in numbers:
-                self._budget.take(carrier.held(number))
+                self._budget.take(carrier.memory_bytes(number))
                 self.dirty.ready.append((carrier, number))
         self._failed = False
         self._submit()
@@ -307,7 +308,7 @@ class Writer:
         """Wait for buffer space. The write has taken effect, so a failed upload is left for the next write or flush."""
         while self._budget.over and not self._failed:
             if self._budget.whole.needs_flush:
-                self._hooks.pressed()
+                self._hooks.buffer_full()
             await self._budget.whole.changed()
 
     def _discard(self, extents: Sequence[DirtyExtent]) -> list[asyncio.Task[None]]:

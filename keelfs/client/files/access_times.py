@@ -74,7 +74,7 @@ class AccessTimes:
         if attr is not None:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
         if not self._unreported:
-            self._alarm.reset(BATCH_S)  # it may be set for the uses, which can wait much longer
+            self._alarm.reset(BATCH_S)  # the alarm may be set for the use map's report, which is due much later
         self._unreported[ino] = None
         if len(self._unreported) >= BATCH_MAX:
             self._on_alarm()
@@ -101,7 +101,10 @@ class AccessTimes:
             self.note(ino)
 
     def note_use(self, ino: int, *, is_cached: bool = False) -> None:
-        """Record a read for the use map. With `is_cached`, the kernel serves later reads itself until it forgets the inode."""
+        """Record a read for the use map.
+
+        `is_cached` means that the kernel will serve further reads without a request, until it forgets the inode.
+        """
         if self.uses.note(ino, is_cached) and len(self.uses.unreported.pages) == PAGES_MAX // 2:
             self._report_uses()
         if self._uses_due_s is None:

@@ -237,7 +237,7 @@ class Attributes:
         valid = change.valid
         if valid & FATTR_SIZE:
             return self._io.resize(file, change, fh)
-        if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
+        if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.clears_set_id)):
             return self._send_change(request)
         if _commit_can_carry(file, change, caller):
             return self._beside_commit(file, request)
@@ -343,7 +343,7 @@ class Attributes:
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)
-        is_absent = (attr is not None and lacks_xattrs(attr)) or self._cache.xattrs.knows(ino, name)
+        is_absent = (attr is not None and lacks_xattrs(attr)) or self._cache.xattrs.is_absent(ino, name)
         if is_absent and not self._cache.always_asks:
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
         return self._getxattr(ino, name, caller)
@@ -459,5 +459,5 @@ def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> boo
     The change must set an explicit mtime that fits into a commit, and the service must be certain to allow it.
     """
     sets_mtime = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s
-    commit_changes_mode = change.valid & FATTR_MODE and file.killing
+    commit_changes_mode = change.valid & FATTR_MODE and file.clears_set_id
     return sets_mtime and not (commit_changes_mode or file.fixed or caller.enforce)

@@ -30,7 +30,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_cache import OpenCacheEntry
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
-from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
+from keelfs.client.files.permission import access_mask_for, enforced_cred, flags_allow, keeps_set_id, may_open
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
 from keelfs.client.session.terms import Terms
 from keelfs.core.snapshots.namespace import is_live
@@ -86,7 +86,7 @@ class FileIo:
         self._require_mode(attr, flags)
         may_be_container_root = caller.uid == 0 and caller.id_map is not None  # the server would allow it everything
         if caller.enforce or not (lacks_xattrs(attr) or may_be_container_root):
-            access = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
+            access = pb.Access(ino=attr.ino, mask=access_mask_for(flags), cred=enforced_cred(caller))
             await self._meta.read(pb.Request(access=access))
         elif not may_open(attr, flags, caller):
             raise FsError(errno.EACCES)
@@ -162,8 +162,9 @@ class FileIo:
         return OpenCacheEntry(version, first)
 
     def _open_leased(self, attr: Attr, flags: int) -> Opened | None:
-        """Open a leased file without a request, since no other mount can have changed it. Return None if the kernel lacks its
-        pages.
+        """Open a leased file without a request, because no other mount can have changed it.
+
+        Returns None if the kernel does not have the file's current pages.
         """
         if self._cache.pages.get(attr.ino) != attr.data_version:
             return None
@@ -234,7 +235,7 @@ class FileIo:
 
     # reading
 
-    def read_unseen(self, ino: int) -> None:
+    def count_open_as_read(self, ino: int) -> None:
         """Count an open as a read for the access time, because the kernel will send no READ for the file."""
         file = self._files[ino]
         if file.atime_due:
@@ -248,12 +249,17 @@ class FileIo:
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True
-        if file.used is None and file.first_map is None and self._open_cache.get(ino) is None and not self._meta.is_leased(ino):
+        if (
+            file.loaded_data is None
+            and file.first_map is None
+            and self._open_cache.get(ino) is None
+            and not self._meta.is_leased(ino)
+        ):
             # The open relied on the kernel's pages, and fetched no map. But the kernel keeps no page that a write has filled
             # only in part.
             file.first_map = self._listings.first_read(file.attr)
         # Most small files get this one read. Setting up their `data` would take longer than the read itself.
-        if not offset and file.used is None and file.first_map is not None and size >= (file_size := size_of(file.attr)):
+        if not offset and file.loaded_data is None and file.first_map is not None and size >= (file_size := size_of(file.attr)):
             contents = file.path.cached_contents(file.first_map, file_size)
             if contents is not None:
                 return (contents,)
@@ -289,7 +295,7 @@ class FileIo:
                 # It has to wait: for a truncation, the file's new size, or a flush that separates appends from other writes.
                 or file.busy
                 or (file.stale and self._can_refresh(handle))
-                or file.data.mixes(place := _write_offset(handle, offset), count, handle.append)
+                or file.data.needs_flush_before(place := _write_offset(handle, offset), count, handle.append)
                 # It needs more quota than is reserved. This comes last, because `take` uses the reservation up.
                 or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
@@ -318,12 +324,12 @@ class FileIo:
     def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
         file = handle.file
         if handle.append and offset != file.data.size:  # the kernel caches the data at `offset`
-            self._cache.misplaced(file.ino)
+            self._cache.drop_wrong_pages(file.ino)
         if handle.only_appends:
             self._cache.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
         offset = _write_offset(handle, offset)
         waiting = file.data.write(offset, data, kill_priv, append=handle.append)
-        file.killing = file.killing or kill_priv
+        file.clears_set_id = file.clears_set_id or kill_priv
         file.refusal = None
         return waiting
 
@@ -351,14 +357,14 @@ class FileIo:
         async with file.exclusive:
             if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
                 raise self.terms.wrong_mode()
-            if file.data.mixes(_write_offset(handle, offset), count, handle.append):
+            if file.data.needs_flush_before(_write_offset(handle, offset), count, handle.append):
                 await file.store()
             if self._reservation.limited and count:
                 count = await self._reservation.reserve_for(file, _write_offset(handle, offset), count)
             self._handles.require_unfenced(fh)  # the session may have ended while the write waited
             return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
-    async def written_before(self, ino: int, fh: int, count: int) -> int:
+    async def resume_write(self, ino: int, fh: int, count: int) -> int:
         """Complete a write whose data the previous worker had already accepted before a takeover."""
         return await self._finish_write(self._handles.files.get(fh) or await self._table.handle(ino, fh), fh, count)
 

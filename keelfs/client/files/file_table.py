@@ -134,7 +134,7 @@ class FileTable:
             return handle
         handle = self._handles.files[fh] = Handle(file, flags_of(fh))
         if self._handles.is_lost(fh):
-            self.lose(fh)
+            self.mark_lost(fh)
         return handle
 
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
@@ -175,14 +175,15 @@ class FileTable:
         file.stale = not self._attrs.fresh(file.ino, tick)
 
     def fence(self, fh: int) -> None:
-        """Refuse all further writes through this handle. Setting `sync` forces them onto the slow path, which
-        checks `fenced`.
+        """Refuse all further writes through this handle.
+
+        Setting `sync` forces writes onto the slow path, which checks `fenced`.
         """
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.fenced = handle.sync = True
 
-    def lose(self, fh: int) -> None:
+    def mark_lost(self, fh: int) -> None:
         """Fence a handle whose earlier writes may be lost, and let its next flush or fsync report that."""
         self.fence(fh)
         self._handles.files[fh].losses = -1
@@ -214,7 +215,7 @@ class FileTable:
 
     async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
         await drained
-        # The commit was refused. The close must fail, or `mv` would remove its source.
+        # If the commit was refused, the close must fail, or `mv` would remove its source.
         if handle.losses != handle.file.losses:
             await handle.file.flush(handle)
         await self._cache.visible(handle.file.ino)
@@ -252,7 +253,7 @@ class FileTable:
             self._after_writers(handle.file)
 
     def closed(self, file: OpenFile) -> None:
-        """Decrement the file's `opens`. Store its data after the last writer, and drop it after the last user."""
+        """Decrement the file's `opens`. Store its data when no writer remains, and drop the file when it is no longer used."""
         file.opens -= 1
         self._after_writers(file)
 
@@ -288,21 +289,21 @@ class FileTable:
             if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
                 file.losses += file.refusal is None  # only if no program has received the error yet
                 self._cache.reservation.clean(file.ino)
-                self._cache.misplaced(file.ino)  # while the file still has the size that the kernel knows
+                self._cache.drop_wrong_pages(file.ino)  # while the file still has the size that the kernel knows
                 await file.data.discard()
-                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
+                self._cache.drop_wrong_pages(file.ino)  # reads have filled pages meanwhile
 
     def _drop(self, file: OpenFile) -> None:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
-            self._cache.misplaced(file.ino)
+            self._cache.drop_wrong_pages(file.ino)
         del self._files[file.ino]
         self._late_holds.remove(file)
         self._cache.reservation.clean(file.ino)
         for _ in range(file.holds):
             self._meta.release(file.ino)
-        if file.used is None:
+        if file.loaded_data is None:
             return
         if not self._meta.is_leased(file.ino):
-            self._cache.opens.update(file.ino, file.used.version, file.used.first_map)
-        if (closing := file.used.close()) is not None:
+            self._cache.opens.update(file.ino, file.loaded_data.version, file.loaded_data.first_map)
+        if (closing := file.loaded_data.close()) is not None:
             self._cache.run_in_background(closing, f"closing inode {file.ino}")

@@ -165,8 +165,9 @@ class Listings:
         return self._read_on(handle, cookie, plus)
 
     async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
-        """Drop the kernel's copy of a listing, and continue reading. This is early enough, because it uses only complete
-        listings.
+        """Drop the kernel's copy of a listing, and continue reading.
+
+        No program has seen the outdated copy, because the kernel uses only complete listings.
         """
         kernel = self._cache.kernel
         handle.tick = self._attrs.tick
@@ -273,7 +274,7 @@ class Listings:
         if items:
             handle.expected = items[-1].cookie
             may_prefetch = self._prefetches and directory.cursor != END and directory.page is None
-            if may_prefetch and directory.left(handle.expected) < self._page_entries // 2:
+            if may_prefetch and directory.count_after(handle.expected) < self._page_entries // 2:
                 self._start_page(directory)
         if cookie < _DOTS_END:
             items = self._dots(handle.ino, cookie) + items
@@ -552,10 +553,10 @@ class Listings:
                 await self._fetch_chunks(child, 1)
 
     async def _fetch_chunks(self, ino: int, pages: int = _WALK_PAGES_MAX, *, is_requested: bool = False) -> None:
-        """Read pages with the files' first chunks. A page also extends the cached listing, if it begins at that listing's
-        cursor.
+        """Read pages with the files' first chunks.
 
-        With `is_requested`, the caller needs all pages, so they cost no prefetch credit.
+        A page that begins at the cursor of the cached listing also extends that listing. With `is_requested`, the caller needs
+        all pages, so they cost no prefetch credit.
         """
         try:
             for _ in range(pages):

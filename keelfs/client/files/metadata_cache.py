@@ -174,14 +174,14 @@ class MetadataCache:
             else:
                 self.attrs.put(ino, attr, self.attrs.tick)
             if not file.dirty:
-                file.killing = False
+                file.clears_set_id = False
                 self.reservation.clean(ino)
         if moved:
-            self.misplaced(ino)
+            self.drop_wrong_pages(ino)
         else:
             self._wrote(ino, attr)
 
-    def misplaced(self, ino: int) -> None:
+    def drop_wrong_pages(self, ino: int) -> None:
         """Drop the kernel's pages of a file: it has cached appended data at a wrong offset, or data that is discarded."""
         self.pages.drop(ino)
         if self.kernel is not None:
@@ -227,7 +227,7 @@ class MetadataCache:
         elif kind == "limits_changed":
             self.reservation.limits_changed(notification.limits_changed.limited)
         elif kind == "quota_wanted":
-            self.reservation.wanted(notification.quota_wanted.pool)
+            self.reservation.return_unused(notification.quota_wanted.pool)
         elif kind == "inval_entry":
             entry = notification.inval_entry
             parent, name = entry.parent, entry.name
@@ -237,8 +237,7 @@ class MetadataCache:
                 self.kernel.invalidate_entry(parent, name)
 
     def in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
-        """Return an awaitable that completes when no program can see the state before these invalidations, or None if that is
-        already so.
+        """Return an awaitable that completes when no program can see the invalidated state, or None if that already holds.
 
         `notified` has already updated the caches here, but the kernel drops its copies asynchronously. An earlier
         acknowledgement would let another mount's change return while programs here still see the old state.

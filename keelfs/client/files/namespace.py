@@ -105,7 +105,7 @@ class Namespace:
             response = await self._meta.read(request)
             attr = self._cache.learn(response.attr, tick)
             if hold:
-                self._repeated_lookups.found(attr.ino)
+                self._repeated_lookups.keep_hold(attr.ino)
             # If the name changed while the request was in flight, its invalidation has already passed. A cached answer would
             # then stay outdated.
             if name not in _UNLISTED and not directory.marks.hit(name, marks_tick):
@@ -170,9 +170,9 @@ class Namespace:
         mkdir = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
         tick = self._attrs.tick
         attr, _ = await self.make(pb.Request(mkdir=mkdir), parent, name)
-        self._cache.reservation.made(attr.ino, parent)
+        self._cache.reservation.directory_created(attr.ino, parent)
         if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
-            self._dirs.made(attr.ino)
+            self._dirs.mark_empty(attr.ino)
         return attr
 
     async def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Attr:
@@ -230,7 +230,7 @@ class Namespace:
         await self._rename(parent, name, parent2, name2, flags, caller)
 
     async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
-        """Link a file whose data is stored to `name`, and replace any file that has this name.
+        """Give a flushed file the name `name`, replacing any file that has this name.
 
         No single request does that, so the file is linked to a hidden name and then renamed. Both requests are queued together,
         and share a frame unless the limit of requests in flight separates them. Only then can a crash of this process leave the

@@ -64,7 +64,7 @@ class LateHolds:
         self._alarm = Alarm(self._tick)
         self._due: list[OpenFile] = []
         self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
-        self.removals = 0  # the number of such changes in flight
+        self.removals = 0  # in-flight changes that may remove a file's last name
 
     async def __aenter__(self) -> None:
         self.removals += 1

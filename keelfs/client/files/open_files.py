@@ -44,7 +44,7 @@ class OpenFile:
     path: DataPath
     attr: Attr  # the last attributes passed to `refresh`
     version: int  # of the newest attributes, also those of commits
-    used: FileData | None = None  # `data`, once it exists
+    loaded_data: FileData | None = None  # `data`, once it exists
     first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
     # reference counts
     opens: int = 0  # handles, and calls that are about to create one
@@ -65,7 +65,7 @@ class OpenFile:
     is_read: bool = False  # a program has had it open for reading
     atime_due: bool = False  # the next read counts for the access time
     # writing
-    killing: bool = False  # a write that clears setuid and setgid is not committed yet
+    clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
     doubted_writers: dict[int, int] | None = None  # handles of an ended session, and the versions that they saw (reopening.py)
     refusal: Refusal | None = None  # the error of the last flush through a handle, until the next write
@@ -75,25 +75,25 @@ class OpenFile:
     @property
     def data(self) -> FileData:
         """The contents, created at their first use. Empty files, and those that the kernel has cached, need none."""
-        if self.used is None:
-            self.used = self.path.file(self.attr)
+        if self.loaded_data is None:
+            self.loaded_data = self.path.file(self.attr)
             if self.first_map is not None:
-                self.used.prime(self.first_map)
-        return self.used
+                self.loaded_data.prime(self.first_map)
+        return self.loaded_data
 
     @property
     def dirty(self) -> bool:
-        return self.used is not None and self.used.dirty
+        return self.loaded_data is not None and self.loaded_data.dirty
 
     @property
     def shown_size(self) -> int:
         """The largest size that the kernel may have received through this file."""
-        return max(size_of(self.attr), 0 if self.used is None else self.used.size)
+        return max(size_of(self.attr), 0 if self.loaded_data is None else self.loaded_data.size)
 
     @property
     def has_uploads(self) -> bool:
         """Whether the file has uploaded its own objects. If so, `close` waits for the metadata service even under a lease."""
-        return self.used is not None and self.used.has_uploads
+        return self.loaded_data is not None and self.loaded_data.has_uploads
 
     @property
     def exclusive(self) -> asyncio.Lock:
@@ -114,12 +114,12 @@ class OpenFile:
                 self.first_map = None
             self.attr, self.version = attr, attr.version
             self.fixed = attr.inode_flags & FIXED_FL
-            if self.used is not None:
-                self.used.refresh(attr)
+            if self.loaded_data is not None:
+                self.loaded_data.refresh(attr)
 
     def local(self, attr: Attr) -> Attr:
         """The attributes, updated with local writes that are not committed yet."""
-        data = self.used
+        data = self.loaded_data
         if data is None or not data.dirty or not data.written_ns:
             return attr
         size, mtime_ns = data.size, data.mtime_ns
@@ -127,7 +127,9 @@ class OpenFile:
         if merged is None or merged[0] is not attr or merged[1] != size or merged[2] != mtime_ns:
             committed_size = size_of(attr)
             written = data.dirty_bytes if size > committed_size else 0
-            local_attr = with_local_writes(attr, max(size, committed_size), mtime_ns, data.written_ns, self.killing, written)
+            local_attr = with_local_writes(
+                attr, max(size, committed_size), mtime_ns, data.written_ns, self.clears_set_id, written
+            )
             merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
 
@@ -141,19 +143,19 @@ class OpenFile:
             if handle.writable:
                 raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
         try:
-            if self.used is not None:
-                await self.used.flush()
+            if self.loaded_data is not None:
+                await self.loaded_data.flush()
         except Refusal as refusal:
             if handle is not None:
                 self.refusal = refusal
             raise
         if not self.dirty:
-            self.killing = False
+            self.clears_set_id = False
 
     async def store(self) -> None:
         """Store written data. The caller holds `exclusive`."""
         await self.data.flush()
-        self.killing = False
+        self.clears_set_id = False
 
 
 @lru_cache(256)
@@ -218,9 +220,7 @@ class KernelListing:
 
 @dataclass(frozen=True, slots=True)
 class UncachedPage:
-    """A page of entries after the cookie `after`, without attributes. It was fetched for one reader, after that
-    reader began.
-    """
+    """The entries after the cookie `after`, without attributes, fetched for one reader after it began its listing."""
 
     after: int
     items: list[DirItem]
@@ -255,14 +255,15 @@ class Handles:
         self._numbers = itertools.count(max(number, (above >> _FLAG_BITS) + 1))
         self._first = next(self._numbers) << _FLAG_BITS
 
-    def count_with(self, other: Handles) -> None:
+    def share_counter_with(self, other: Handles) -> None:
         """Share the handle counter of another volume, because drivers identify handles by number alone."""
         self._numbers = other._numbers
         self._first = next(self._numbers) << _FLAG_BITS
 
     def is_lost(self, fh: int) -> bool:
-        """Return whether a handle that is not in `files` is a writer of an earlier process, whose writes or locks
-        may be lost.
+        """Return whether a handle's writes or locks may have been lost with an earlier process.
+
+        Call this only for handles that are not in `files`.
         """
         return fh < self._first and fh & _ACCMODE != os.O_RDONLY
 

@@ -43,7 +43,7 @@ _PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 def _status_of(pid: int) -> dict[str, str]:
     """The fields of /proc/PID/status. Empty if the process is gone or not visible."""
-    if not is_numbered(pid):
+    if not is_valid_pid(pid):
         return {}
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
@@ -52,7 +52,7 @@ def _status_of(pid: int) -> dict[str, str]:
     return dict(line.split(":", 1) for line in status.splitlines() if ":" in line)
 
 
-def is_numbered(pid: int) -> bool:
+def is_valid_pid(pid: int) -> bool:
     """Return whether a request's PID is valid in our /proc. The PID is 0 for a caller outside the mount's PID namespace."""
     return pid != 0 and _sees_callers()
 
@@ -77,8 +77,9 @@ def groups_of(pid: int) -> frozenset[int]:
 
 
 def ids_of(pid: int) -> tuple[int, int] | None:
-    """Return a process's file system uid and gid. Return None if it is invisible, or a kernel thread, since nfsd acts for
-    others.
+    """Return a process's file system uid and gid.
+
+    Returns None if /proc does not show the process. Kernel threads also give None, because nfsd acts for other users.
     """
     status = _status_of(pid)
     if not status or int(status.get("Kthread", "0")):
@@ -266,7 +267,7 @@ def flags_allow(attr: Attr, flags: int) -> bool:
     return not fixed & IMMUTABLE_FL
 
 
-def wanted_by(flags: int) -> int:
+def access_mask_for(flags: int) -> int:
     """Return the permission bits that an open with these flags needs: 4 to read, 2 to write."""
     return _PERMISSION_BITS.get(flags & os.O_ACCMODE, 6) | (2 if flags & os.O_TRUNC else 0)
 
@@ -279,7 +280,7 @@ def enforced_cred(caller: Caller) -> pb.Cred:
 
 def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
     """Whether the caller may open the file with these flags, by its permission bits."""
-    required = wanted_by(flags)
+    required = access_mask_for(flags)
     fields = attr.fields
     if caller.uid == fields.uid:
         granted = fields.mode >> 6

@@ -279,7 +279,7 @@ class QuotaReservation:
 
     # --- directories --------------------------------------------------------------------------------------------------
 
-    def made(self, directory: int, parent: int) -> None:
+    def directory_created(self, directory: int, parent: int) -> None:
         """Record that a new directory is under the limits of its parent."""
         if self.limited:
             self._new_directories.put(directory, parent)
@@ -295,7 +295,7 @@ class QuotaReservation:
         self.limited = limited
         self.moved()
 
-    def wanted(self, number: int) -> None:
+    def return_unused(self, number: int) -> None:
         """Give a pool's unused quota back to the leader, because other mounts need it. Reply even if there is none."""
         self._return(number, self._pools.get(number))
 
@@ -346,7 +346,7 @@ class QuotaReservation:
         if renewal is self._renewal:
             self._renewal = {}
             for number in filter(None, self._pools):
-                self.wanted(number)
+                self.return_unused(number)
 
     # --- returning ----------------------------------------------------------------------------------------------------
 

@@ -53,7 +53,7 @@ class Reopening:
     def _gone_back(self) -> None:
         for fh, handle in self._handles.files.items():
             if handle.writable:
-                self._table.lose(fh)
+                self._table.mark_lost(fh)
                 handle.has_gone_back = True
 
     def _newest_files(self) -> list[pb.SeenFile]:
@@ -105,16 +105,16 @@ class Reopening:
             if (handle := self._handles.files.get(fh)) is None or handle.fenced:
                 continue
             if version < seen_version:
-                self._table.lose(fh)
-                handle.has_gone_back = (
-                    version >> VERSION_SHIFT < seen_version >> VERSION_SHIFT
-                )  # the low bits count local changes
+                self._table.mark_lost(fh)
+                # The low bits of a version count local changes, so they say nothing about the cluster's state.
+                handle.has_gone_back = version >> VERSION_SHIFT < seen_version >> VERSION_SHIFT
             else:
                 self.on_kept(fh)
 
     def rescue(self, file: OpenFile) -> None:
-        """After a takeover, commit or set aside data that was written before the session expired. The session is
-        already awake.
+        """After a takeover, commit or set aside the data that was written before the session expired.
+
+        This is for a session that an earlier worker has already woken.
         """
         file.opens += 1
         self._start(file, self._commit_and_open(file))
@@ -142,7 +142,7 @@ class Reopening:
         With `fences`, the file's open handles also refuse further writes.
         """
         file.losses += 1
-        file.killing = False
+        file.clears_set_id = False
         file.data.stop_commits()
         if fences:
             for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file]:
@@ -171,8 +171,8 @@ class Reopening:
                 try:
                     if file.dirty:
                         await file.store()
-                # Keep the commits conditional, because one may still be queued for the next stream.
                 except FsError as error:
+                    # Commits stay conditional here, because one may still be queued for the next stream.
                     self.stop_commits(file, fences=True)
                     await self._set_aside(file, error.detail or str(error))
                 else:
@@ -197,8 +197,9 @@ class Reopening:
             await self._show(file, await self._open(file))
 
     async def _set_aside(self, file: OpenFile, reason: str) -> None:
-        """Save a copy of the dirty data, and discard it. If the journal has a part of the file, the journal does
-        this instead.
+        """Save a copy of the dirty data, and then discard the data.
+
+        If the journal holds a part of the file, the journal makes the copy instead.
         """
         if self.aside_files is None:
             return
@@ -236,11 +237,11 @@ class Reopening:
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         """Discard the file's written data, also in the kernel, and continue from these attributes."""
-        self._cache.misplaced(file.ino)
+        self._cache.drop_wrong_pages(file.ino)
         if (closing := file.data.close()) is not None:
             await closing
         if self.aside_files is not None:
             self.aside_files.meta.session.make_unconditional(file.ino)
-        self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
-        file.used = self._cache.data.file(attr)
+        self._cache.drop_wrong_pages(file.ino)  # reads have filled pages meanwhile
+        file.loaded_data = self._cache.data.file(attr)
         file.attr, file.version = attr, version_of(attr)

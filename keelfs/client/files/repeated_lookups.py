@@ -53,7 +53,7 @@ class RepeatedLookups:
             self.pids.put(pid, (until_s, lookups - 1))
         return is_expected
 
-    def found(self, ino: int) -> None:
+    def keep_hold(self, ino: int) -> None:
         """Keep the hold on an inode that a lookup has given the session, and release it after HOLD_S."""
         old_timer = self._held.get(ino)
         if old_timer is not None:
@@ -73,7 +73,7 @@ class RepeatedLookups:
             return await request
         finally:
             if session_holds is self._held:  # otherwise the hold has ended with its session
-                self.found(ino)
+                self.keep_hold(ino)
 
     def has_found(self, ino: int, pid: int) -> bool:
         """Whether the process may have found the inode by a repeated lookup."""

@@ -91,7 +91,7 @@ class Responder:
                     await channel.write(rest)
         elif op == MemberOp.PING:
             await channel.send(YES)
-        elif op == MemberOp.RELAY:  # needs no access check, because the owner has already released this block
+        elif op == MemberOp.RELAY:  # needs no access check, because the owner has already allowed this block to be shared
             await self._relay(channel, ref)
         elif op not in self._owner_handlers or self._holdings is None or not self._is_valid(request):
             await channel.send(NO)

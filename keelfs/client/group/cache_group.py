@@ -100,7 +100,10 @@ class CacheGroup:
         return 0 if self.holdings is None else self.holdings.fetched_bytes
 
     async def start(self) -> None:
-        """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
+        """Listen for other members, join the group, and wait a few seconds for the list of members.
+
+        Raises ClientError if the port cannot be opened.
+        """
         sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
         self._listener = MemberListener(sock, self.membership, self.settings, self.answers, self._network)
         self.membership.join(host, sock.getsockname()[1])
@@ -295,7 +298,7 @@ class CacheGroup:
         """
         if not await self.digests.of(ref, place):
             raise FsError(errno.EIO, NO_DIGEST)
-        for _ in range(RANKS):  # after a failure, the next member stands in
+        for _ in range(RANKS):  # if the owner fails, the next member in the ranking takes over
             owner = self.owner(ref)
             if owner is None:
                 raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
@@ -321,7 +324,7 @@ class CacheGroup:
         return self.holdings is not None and bool(await self.holdings.holds(ref))
 
     async def evict(self, ref: BlockRef, place: FilePosition) -> None:
-        """Remove a block from its owner, and from the members that stand in for it."""
+        """Remove a block from its owner, and from the other members in its ranking."""
         for member in self.membership.placement.ranked(ref):
             if member.key != self.membership.key:
                 await self.peers.ask(member, BlockRequest(MemberOp.EVICT, ref, place))

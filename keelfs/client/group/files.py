@@ -27,7 +27,7 @@ class HeldFiles:
     def __init__(self, cache: BlockCache, settings: DataSettings) -> None:
         self._cache = cache
         self._objects = settings.objects
-        self._open = OpenCacheFiles(settings.block_bytes, descriptor_limit.raised())
+        self._open = OpenCacheFiles(settings.block_bytes, descriptor_limit.raise_limit())
 
     def read_now(self, request: BlockRequest) -> list[Buffer] | None:
         """Return the parts of a short answer without blocking, or None unless its file is open and in the page cache."""
@@ -51,7 +51,10 @@ class HeldFiles:
         return self._cache.run(name, lambda disk: disk.holds(name))
 
     def prepare(self, ref: BlockRef) -> asyncio.Future[bool | None]:
-        """Like `holds`, for a block that a user has asked for. See `renew` of CacheDisk.holds."""
+        """Like `holds`, for a block that a user has asked to warm up (see `renew` in CacheDisk.holds).
+
+        The block's file is also kept open for later reads, if there is room.
+        """
         name = self._name(ref)
         return self._cache.run(name, partial(self._prepare, name, ref))
 
@@ -87,13 +90,13 @@ class HeldFiles:
         except OSError as error:
             disk.read_failed(name, error)
         finally:
-            self._open.leave(request.ref, file, stays_open=parts is not None and request.is_short)
+            self._open.keep_or_close(request.ref, file, stays_open=parts is not None and request.is_short)
         return parts
 
     def _prepare(self, name: str, ref: BlockRef, disk: CacheDisk) -> bool:
         file = _open_holding(disk, name, ref) if disk.holds(name, renew=True) else None
         if file is not None:
-            self._open.leave(ref, file, stays_open=not self._open.is_half_full)  # leave room for actual reads
+            self._open.keep_or_close(ref, file, stays_open=not self._open.is_half_full)  # leave room for actual reads
         return file is not None
 
 

@@ -150,10 +150,9 @@ class OwnedBlocks:
         return self._tasks.start(warm())
 
     def expect(self, ref: BlockRef, arriving: asyncio.Future[memoryview | None]) -> BlockLoad | None:
-        """Begin to store a block that its writer is about to send. Return None if the disk is full or the block is being
-        loaded.
+        """Begin to store a block that its writer is about to send. The caller must have reserved its memory.
 
-        The caller must have reserved the memory for the block.
+        Return None if the disk is full, or if the block is already being loaded.
         """
 
         async def receive(load: BlockLoad) -> bool:
@@ -220,14 +219,14 @@ class OwnedBlocks:
             return None
         request = BlockRequest(MemberOp.COPY, ref, place)
         transfer = Transfer(request.answer_bytes_max)
-        await self._peers.ask(next_member, request, transfer, since_s=self._peers.half_spent())
+        await self._peers.ask(next_member, request, transfer, since_s=self._peers.half_timeout_ago())
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
     async def _from_store(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
         """Get a block from this mount's disk cache or from the store. After damage or a refused URL, try once more."""
         key, urls = self._objects.key(*ref), self._urls
         if holding := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
-            return holding  # this mount has fetched it for itself
+            return holding  # this mount had cached the block for its own reads
         until_s = self._loop.time() + _RETRYING_S
         try:
             for get in self._gets:
@@ -241,7 +240,7 @@ class OwnedBlocks:
                     if holding := await self._threads.run(self._hashed, key, data):
                         return holding
         except ObjectArchived:
-            return None  # the reader asks the store itself, and logs its file
+            return None  # the reader then asks the store itself, and logs which file is archived
         except ObjectStoreError as error:
             if self._loop.time() >= self._quiet_until_s:
                 self._quiet_until_s = self._loop.time() + _WARN_EVERY_S

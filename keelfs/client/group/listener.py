@@ -69,7 +69,7 @@ class MemberListener:
         self._settings = settings
         self._answers = answers
         self._loop = asyncio.get_running_loop()
-        descriptors = descriptor_limit.raised()
+        descriptors = descriptor_limit.raise_limit()
         self._strangers_max = min(_STRANGERS_MAX, descriptors // 8)
         self._members_max = min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[asyncio.Task[Any], None] = {}

@@ -51,13 +51,13 @@ class GroupMembership:
     def join(self, host: str, port: int) -> None:
         """Join now, and on each new stream."""
         self._entry.host, self._entry.port = host, port
-        self._meta.events.group_changed.subscribe(self.take)
+        self._meta.events.group_changed.subscribe(self.apply_change)
         self._meta.events.reset.subscribe(self._reset)
         self.join_again()
 
     def leave(self) -> None:
         """Stop tracking the group. The service removes this member when its stream closes."""
-        self._meta.events.group_changed.unsubscribe(self.take)
+        self._meta.events.group_changed.unsubscribe(self.apply_change)
         self._meta.events.reset.unsubscribe(self._reset)
         self._joining.cancel()
         self._set({})
@@ -112,7 +112,7 @@ class GroupMembership:
                 self.refusal = ""
                 return
 
-    def take(self, raw: bytes) -> None:
+    def apply_change(self, raw: bytes) -> None:
         """Apply a GroupChange from the leader."""
         change = pb.GroupChange.FromString(raw)
         members = {} if change.whole else dict(self.members)

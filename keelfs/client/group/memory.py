@@ -68,7 +68,7 @@ class MemoryShare:
 
 
 class Overdraft:
-    """Limits the number of blocks that answers keep in memory outside the shares, for as long as their requesters take."""
+    """Limits how many blocks answers may keep in memory outside the shares, since a slow requester can prolong an answer."""
 
     def __init__(self, blocks_max: int) -> None:
         self.blocks_max = blocks_max

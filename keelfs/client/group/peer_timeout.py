@@ -79,7 +79,7 @@ class PeerTimeout:
             self._ahead[ref] = self.clock()
 
     def suspect(self, ref: BlockRef, owner: CacheMember, lost_s: float) -> None:
-        """Record that a read has waited in vain for the block's owner."""
+        """Record that a read has waited `lost_s` seconds for the block's owner, without getting the block."""
         self._suspects.put(ref, (owner, lost_s))
 
     @contextlib.contextmanager

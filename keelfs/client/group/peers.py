@@ -99,12 +99,12 @@ class Peers:
         if member.key in self.avoided or member.key in self.shunned:
             return False
         try:
-            return await self._exchange(member, request, self._settings.peek_s, since_s=self.half_spent()) is True
+            return await self._exchange(member, request, self._settings.peek_s, since_s=self.half_timeout_ago()) is True
         except MemberFailed:
             self.shun(member)
             return False
 
-    def half_spent(self) -> float:
+    def half_timeout_ago(self) -> float:
         """Return a `since_s` that leaves half a timeout. An owner needs the other half to fetch from the store."""
         return self._loop.time() - self._settings.silence_s / 2
 

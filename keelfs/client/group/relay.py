@@ -90,8 +90,9 @@ class Wave:
 
 
 class Lingering(Generic[T]):
-    """Tracks the running operations on blocks, and keeps finished ones for LINGER_S. Only finished ones count
-    against `share`.
+    """Tracks the running operations on blocks, and keeps finished ones for LINGER_S.
+
+    Only finished operations count against `share`.
     """
 
     def __init__(self, share: MemoryShare) -> None:

@@ -34,7 +34,7 @@ class GroupSettings:
     is_encrypted: bool = True  # whether connections between members are encrypted
 
     @classmethod
-    def given(
+    def from_options(
         cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int, *, is_encrypted: bool = True
     ) -> Self | None:
         """Build the settings from command-line options, or return None if no group is named.

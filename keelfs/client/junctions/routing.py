@@ -150,7 +150,7 @@ class Junctions:
         route = self.volumes.find(ino) if self.is_routing else None
         return self._top if route is None else route[1]
 
-    def recall(self, ino: int, volume: str) -> None:
+    def register_inode(self, ino: int, volume: str) -> None:
         """Record the volume of an inode that was not looked up through this object, such as one found before a fork."""
         if (home := self.volumes.named(volume)) is not self.volumes.top:
             self.volumes.homes.add(ino, home)
@@ -165,9 +165,9 @@ class Junctions:
     def is_cut_off(self) -> bool:
         return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self.volumes.clients())
 
-    def looks_again(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int) -> None:
         for client in self.volumes.clients():
-            client.operations.looks_again(pid)
+            client.operations.expect_repeated_lookups(pid)
 
     def forget(self, inodes: Sequence[int]) -> None:
         if not self.is_routing:
@@ -177,15 +177,18 @@ class Junctions:
             if (client := self.volumes.homes.of(ino).client) is not None:
                 client.operations.forget((ino,))
 
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return result_of(self._routed.call("written_before", _unchanged, ino, fh, offset, count))
+    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        return result_of(self._routed.call("resume_write", _unchanged, ino, fh, offset, count))
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
         return self._routed.call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
-        """Sync a directory and the volumes below it: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not send,
-        and any directory can be the mount point of a bind mount."""
+        """Sync a directory and the volumes attached below it.
+
+        Most kernels do not send syncfs to FUSE, so users run `sync MOUNTPOINT` instead. With a bind mount, any directory can be
+        that mount point.
+        """
         if self.is_routing and ino == self.root:
             return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
         if self.is_routing and (unsaved := self.volumes.unsaved() - {self.volumes.top}):
@@ -199,10 +202,10 @@ class Junctions:
         async def sync(volume: AttachedVolume) -> None:
             entrances = [
                 ancestor.junction
-                for ancestor in volume.way_up()
+                for ancestor in volume.ancestry()
                 if ancestor.junction is not None and ancestor.junction.above is home
             ]
-            if entrances and ino in await self._routed.way_up(entrances[0].attr.ino, top):
+            if entrances and ino in await self._routed.ancestry(entrances[0].attr.ino, top):
                 client = await self.volumes.client_of(volume)
                 await result_of(client.operations.fsyncdir(client.files.root, fh))
 
@@ -353,7 +356,7 @@ class _Routed:
         """
         volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
         if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
-            for target in unsaved & {*map(volumes.moves.get, (ino, *await self.way_up(parent, self._tree.root)))}:
+            for target in unsaved & {*map(volumes.moves.get, (ino, *await self.ancestry(parent, self._tree.root)))}:
                 meta = (await volumes.client_of(target)).meta
                 await result_of(meta.drained())
                 if meta.router is not None and meta.router.journal.has_loss:
@@ -371,7 +374,7 @@ class _Routed:
         attr: Attr | None = await result_of(self.call("lookup", self._show_entry, parent, name, caller))
         return 0 if attr is None else attr.ino
 
-    async def way_up(self, ino: int, top: int) -> list[int]:
+    async def ancestry(self, ino: int, top: int) -> list[int]:
         """Return a directory and its ancestors up to `top`, crossing junctions."""
         ancestors: dict[int, None] = {}
         while ino and ino not in ancestors and top not in ancestors:
@@ -477,7 +480,7 @@ class _Routed:
             return as_junction(target.root_attr)
         if self.volumes.kernel is None:
             return junction.attr
-        junction.has_stand_in = True
+        junction.has_placeholder = True
         return as_junction(junction.attr, permissions=0)
 
     def show_items(self, volume: AttachedVolume, items: Sequence[DirItem]) -> Sequence[DirItem]:

@@ -75,7 +75,7 @@ class Junction:
     volume: AttachedVolume | None = None
     last_warning: str = ""
     # The kernel was given a placeholder mode without permissions, because the attached root was not known yet.
-    has_stand_in: bool = False
+    has_placeholder: bool = False
 
     @property
     def bound(self) -> AttachedVolume | None:
@@ -100,7 +100,7 @@ class AttachedVolume:
         """Return the number by which callers know an inode of this volume. The root has its junction's number."""
         return self.junction.attr.ino if ino == self.root and self.junction is not None else ino
 
-    def way_up(self) -> Iterator[AttachedVolume]:
+    def ancestry(self) -> Iterator[AttachedVolume]:
         """Yield this volume, and then each volume above it."""
         volume: AttachedVolume | None = self
         while volume is not None:
@@ -253,7 +253,7 @@ class AttachedVolumes:
         volume = self.named(name)
         previous = volume.junction
         is_taken = previous not in (None, junction) and await self._is_shown(volume)
-        if is_taken or volume is self.top or volume in junction.above.way_up():
+        if is_taken or volume is self.top or volume in junction.above.ancestry():
             raise FsError(errno.ELOOP, f"this client shows volume {name!r} at another place already")
         if volume.junction is previous:  # otherwise a concurrent call has bound the volume meanwhile
             volume.junction, volume.root_attr, junction.volume = junction, None, volume
@@ -262,7 +262,7 @@ class AttachedVolumes:
 
     async def _is_shown(self, volume: AttachedVolume) -> bool:
         """Whether all junctions on the way to a volume still exist."""
-        for ancestor in list(volume.way_up()):
+        for ancestor in list(volume.ancestry()):
             junction = ancestor.junction
             if junction is not None and (
                 self.junctions.get(junction.attr.ino) is not junction or await self.target_of(junction) != ancestor.name
@@ -413,7 +413,7 @@ class VolumeKernel:
         """
         volume, junction = self._volume, self._volume.junction
         if not (
-            ino == volume.root and not data and volume.opening is not None and junction is not None and junction.has_stand_in
+            ino == volume.root and not data and volume.opening is not None and junction is not None and junction.has_placeholder
         ):
             self._kernel.invalidate_inode(volume.shown(ino), data=data, old_size=old_size)
 

@@ -37,7 +37,8 @@ _WALKS_MAX: Final = 16384
 class Walks:
     """Remembers in which volumes each process has opened directories.
 
-    A process that has not visited the volume above a junction may always open the junction.
+    A process that works only below a junction may open that junction. A process that is older than this object is assumed to
+    have visited every volume.
     """
 
     def __init__(self) -> None:

@@ -25,8 +25,8 @@ _DIRECTORIES_FULL: Final = 64
 #: A batch is full at this much inline data, which leaves room for the files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: A batch is full at this many groups and bytes of ACLs, which amount to half of the work that the service allows. The other
-#: half is left for further file modes.
+#: A batch is full once the callers' groups and the bytes of ACLs add up to this, which is half of the work that the service
+#: allows for a run. The other half is left for files with different modes.
 _WORK_FULL: Final = RUN_WORK_MAX // 4
 # Whether the setuid and setgid bits survive depends on the order of a file's changes, which is lost when they are merged.
 _SET_ID: Final = 0o6000
@@ -70,7 +70,7 @@ class Batch:
         self._directories: set[int] = set()
         self._inline_bytes = self._step_bytes = self._work = 0
         self._pool = self._reserved_bytes = 0  # the quota that its commits have reserved, as in CommitSlices
-        self._at_ns = 0  # of the last change
+        self._at_ns = 0  # the time of the last change
 
     def has_data(self, ino: int) -> bool:
         return ino in self.open_files and self.files[ino].commit is not None

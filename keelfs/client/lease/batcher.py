@@ -50,7 +50,7 @@ class Batcher:
         self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
         # For each new file that is still open: the version of its last commit outside its batch, or 0.
         self._late_commits: dict[int, int] = {}
-        self._splitting_commit = 0  # the last late commit that has split other files
+        self._splitting_commit = 0  # the version of the last commit outside a batch that has split other files
         self._inline_in_a_row = 0
 
     # --- before a change ---

@@ -38,7 +38,7 @@ _HISTORIES_MAX: Final = 20_000
 class _History:
     needed: int
     changes: int = 0
-    removals: int = 0  # in a row
+    removals: int = 0  # the number of consecutive removals
     quiet_s: float = 0.0
     contended_until_s: float = -math.inf
 
@@ -74,7 +74,10 @@ class Demand:
         return entries_max
 
     def removed(self, ino: int) -> None:
-        """Note that this mount has removed an inode. Only a directory that it has changed without a lease counts."""
+        """Record that this mount has removed an inode, which may be part of removing a tree.
+
+        Only a directory counts from which the mount has been removing entries without a lease.
+        """
         if (history := self._histories.get(ino)) is not None and history.removals:
             self._histories.drop(ino)
             self._tree_directories = TREE_DIRECTORIES
@@ -90,7 +93,7 @@ class Demand:
         history.contended_until_s = max(history.contended_until_s, self._clock() + QUIET_S)
 
     def recalled(self, ino: int) -> None:
-        """Back off from a directory that another mount needs, for longer each time that this recurs."""
+        """Back off from a directory that was recalled for another mount. The backoff doubles with each recall."""
         history, now_s = self._history(ino), self._clock()
         if now_s > history.contended_until_s + QUIET_MAX_S:
             history.quiet_s, history.needed = QUIET_S, CHANGES_MIN

@@ -43,7 +43,8 @@ IDLE_S: Final = 5.0
 # The number of directories returned per frame, and roughly the number of inodes dropped per iteration of the event loop.
 _RETURN_STEP: Final = 1024
 _LISTED_TRASH_MAX: Final = 1024
-#: Loads normally begin with one entry and then double. In a rotation, that would use up the quantum.
+#: The minimum number of entries to prefetch in a rotation. Loads normally begin with one entry and then double, which would use
+#: up the quantum.
 _ROTATION_LOAD_MIN: Final = 48
 
 _MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
@@ -79,7 +80,8 @@ class HeldDirectories:
         # For each lease or load in flight: the inodes named by the changes in `_remote` that have finished since it was
         # requested.
         self._touched: dict[object, set[int]] = {}
-        # Subscribe before the caches do. They may ask for an inode again, and must not get it from the local state.
+        # This listener must run before those of the caches, which may ask for the inode again and must not get it from the
+        # local state.
         link.events.notification.subscribe(self._return_unwatched)
 
     # --- acquiring ---
@@ -139,7 +141,7 @@ class HeldDirectories:
         long as changes use them.
         """
         partials = self.state.partial
-        rest = partials.rests[ino]
+        rest = partials.unloaded[ino]
         resolved = partials.resolved
         key = object()
         following = max(2 * rest.used - 1, _ROTATION_LOAD_MIN if ino == self.rotation.directory else 0)

@@ -36,7 +36,7 @@ from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.batcher import Batcher
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
-from keelfs.client.lease.replay import JournalReplay, Made
+from keelfs.client.lease.replay import JournalReplay, LocalChange
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
@@ -53,9 +53,9 @@ _log = get_logger(__name__)
 class _Queued(NamedTuple):
     """A change in the journal's queue: either a local change or a follower.
 
-    A local change has its `version`, its `batch`, and `attr` and `name` as in Made. A *follower* is a change that the service
-    decides, and that must arrive after the local change `version`. Only a follower has the `answer` that its caller waits for,
-    and the caller's request `id`.
+    A local change has its `version`, its `batch`, and `attr` and `name` as in LocalChange. A *follower* is a change that the
+    service decides, and that must arrive after the local change `version`. Only a follower has the `answer` that its caller
+    waits for, and the caller's request `id`.
     """
 
     request: pb.Request
@@ -90,7 +90,7 @@ class Losses:
         self.add(reason, inodes)
         self.replays += 1
 
-    def concern(self, ino: int) -> bool:
+    def affects(self, ino: int) -> bool:
         """Whether an fsync of this inode has a loss to report."""
         return not self._unreported.isdisjoint((ANY, ino))
 
@@ -101,7 +101,7 @@ class Losses:
         """
         if fsync.done():
             return
-        if self.replays == replays_before and not self.concern(ino):
+        if self.replays == replays_before and not self.affects(ino):
             fsync.set_result(None)
         else:
             self._unreported -= {ANY, ino}
@@ -179,7 +179,9 @@ class Journal:
 
     # --- adding ---
 
-    def add(self, local_change: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int) -> None:
+    def add(
+        self, local_change: LocalChange, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int
+    ) -> None:
         """Add a change that was applied locally. `pack` is the pack with its data, if any. For `acl_bytes`, see Batch.take."""
         request, attr, name = local_change
         assert version not in self._costs, "L2"
@@ -201,7 +203,7 @@ class Journal:
         if batch is not None:
             self.batcher.seal_if_grown()
 
-    def adopt(self, request: pb.Request, parts: list[Made], answer: _Answer | None) -> None:
+    def adopt(self, request: pb.Request, parts: list[LocalChange], answer: _Answer | None) -> None:
         """Take over a change, or a batch of changes, that the previous worker process has applied locally.
 
         If `answer` is given, their `request` is in the session already. Otherwise they wait for a replay.
@@ -310,7 +312,7 @@ class Journal:
             return
         if self._replay is not None and self._replay.forbids(request):
             if not answer.done():
-                answer.set_exception(Refusal(errno.EIO, f"an earlier change was set aside: {self._replay.why}"))
+                answer.set_exception(Refusal(errno.EIO, f"an earlier change was set aside: {self._replay.reason}"))
             return
         # If this is a retry, the session has overwritten the caller's id, which the takeover records need.
         request.id = change.id
@@ -434,7 +436,7 @@ class Journal:
                 self._pass_on(change, change.answer)
                 continue
             replayed.append(change)
-            await _run_replay_step(replay.change(Made(change.request, change.attr, change.name)), replay)
+            await _run_replay_step(replay.change(LocalChange(change.request, change.attr, change.name)), replay)
             if change.pack is not None and self.packer is not None:
                 self.packer.sent(change.pack)
         # The queue is empty, and this loop will not read it again. Followers that arrive during `finish` must be sent directly,
@@ -443,7 +445,7 @@ class Journal:
         await _run_replay_step(replay.finish(), replay)
         if replay.affected:
             # Record the loss before `_remove` wakes the waiting fsyncs, which would otherwise succeed.
-            self.losses.add_replay(replay.why, (self._link.attachment.root, *replay.affected))
+            self.losses.add_replay(replay.reason, (self._link.attachment.root, *replay.affected))
             self.on_set_aside([change.request for change in replayed])
             # The caches still show the changes that were set aside.
             self._link.forget_all()
@@ -491,8 +493,9 @@ class Journal:
             insort(self._waiters, (last, then), key=itemgetter(0))
 
     def reached(self, last: int) -> asyncio.Future[None] | None:
-        """Send the changes up to `last` now. Return a future that completes when they are answered, or None if they already
-        are.
+        """Send the changes up to `last` now.
+
+        Return a future that completes when they are answered, or None if they already are.
         """
         if self.has_answers(last):
             return None
@@ -508,21 +511,21 @@ class Journal:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all changes are durable, and any loss has been reported, also at the root."""
+        """Whether all changes are durable, and an fsync of the root has reported any loss."""
         return not self._order and not self.has_loss
 
     @property
     def has_loss(self) -> bool:
         """Whether changes were set aside or lost, and no fsync of the root has reported that."""
-        return self.losses.concern(self._link.attachment.root)
+        return self.losses.affects(self._link.attachment.root)
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
-        """Return a future that completes when all changes so far are durable, or None if there is nothing to wait for or
-        report.
+        """Send all changes so far, and return a future that completes when they are durable.
 
-        The future raises EIO if an fsync of `ino` has a loss to report.
+        The future raises EIO if an fsync of `ino` has a loss to report. Return None if there is nothing to wait for or to
+        report.
         """
-        if not self._order and not self.losses.concern(ino):
+        if not self._order and not self.losses.affects(ino):
             return None
         future = self._loop.create_future()
         self.when_answered(self.last, partial(self.losses.report, future, ino, self.losses.replays))
@@ -537,7 +540,7 @@ async def _run_replay_step(step: Awaitable[None], replay: JournalReplay) -> None
     except Exception as error:
         _log.exception("a change is lost: it could neither be applied nor set aside")
         replay.affected.add(ANY)
-        replay.why = repr(error)
+        replay.reason = repr(error)
 
 
 async def _send_after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:

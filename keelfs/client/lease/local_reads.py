@@ -30,7 +30,7 @@ _VIRTUAL: Final = (b"keel.", b"system.keel.")  # attributes about accounts and j
 
 
 def sums_up(kind: str, message: Any) -> bool:
-    """Whether the answer depends on more than the inodes that the request names."""
+    """Return whether a read aggregates over inodes that the request does not name, as statfs does."""
     return kind in ("statfs", "resolve") or (kind == "getxattr" and message.name.startswith(_VIRTUAL))
 
 

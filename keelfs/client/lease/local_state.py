@@ -187,7 +187,7 @@ class LocalState:
         return self.store.get(keys.inline(number)) is not None
 
     def above(self, ino: int) -> list[int]:
-        """Return a leased directory and its ancestors, for as long as these are leased too."""
+        """Return a leased directory and its ancestors, stopping before the first ancestor that is not leased."""
         chain = [ino]
         while (ino := self.inode(ino).parent) in self.directories:
             chain.append(ino)
@@ -195,7 +195,7 @@ class LocalState:
 
     def lacks(self, kind: str, message: Any) -> bool:
         """Whether the mount has to ask the service before it can make a change of local inodes (HeldDirectories.fetch)."""
-        if self.partial.rests and self.partial.unknown(self.store, footprint.names(kind, message)):
+        if self.partial.unloaded and self.partial.unknown(self.store, footprint.names(kind, message)):
             return True
         return self.owners is not None and bool(self.unreserved(kind, message))
 
@@ -206,8 +206,9 @@ class LocalState:
         return set(footprint.owners(self.store, kind, message)) - self.owners
 
     def advance(self, version: int) -> None:
-        """Catch up with a version from the service, so that the local counter never overflows into the service's
-        next version.
+        """Raise the local version to a version from the service.
+
+        Otherwise the local count in the low bits could eventually overflow into the service's next version.
         """
         self.version = max(self.version, version)
 
@@ -346,8 +347,11 @@ class LocalState:
     # --- changes ---
 
     def apply(self, op: Op, now_ns: int) -> Result:
-        """Execute an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
-        inode that has lost its last name stays until the caller drops it."""
+        """Apply an operation whose whole footprint is in the local state.
+
+        Raises FsError if the operation is refused, in which case no record has changed. An inode that has lost its last name
+        remains until the caller drops it.
+        """
         self.version += 1
         ctx = self._context(now_ns)
         if type(op) is entry.Rename and op.parent != op.parent2:

@@ -217,7 +217,7 @@ class Packer:
             self._spill(pack, str(error))
             return
         self._resize_window(unstored_bytes, self._clock.time() - began_s)
-        if pack.ready:  # The pack has spilled or was abandoned during the upload, so no commit will refer to the object.
+        if pack.ready:  # the pack has spilled or was abandoned during the upload, so no commit will refer to the object
             await self._uploader.discard(pack.slice, pack.size)
             return
         _point_commits_at(pack)

@@ -23,7 +23,7 @@ _EMPTY_FILTER: Final = 1 << 16  # an empty filter takes as much memory as this m
 
 
 @dataclass(slots=True, eq=False)
-class Rest:
+class UnloadedEntries:
     """Describes the entries of a partial directory that are not loaded.
 
     The filter `names` covers them up to the cookie `list_after`, or completely if that is None. `used` counts the entries that
@@ -39,13 +39,13 @@ class Rest:
 class PartialDirectories:
     """The leased directories that are only partly loaded.
 
-    `rests` describes each directory's missing entries. `resolved` has the (directory, name) pairs for which the local state is
-    authoritative: without a local entry, the name does not exist. When names become unknown again, the set is replaced rather
-    than cleared, which lets loads in flight detect that they are stale.
+    `unloaded` describes each directory's missing entries. `resolved` has the (directory, name) pairs for which the local state
+    is authoritative: without a local entry, the name does not exist. When names become unknown again, the set is replaced
+    rather than cleared, which lets loads in flight detect that they are stale.
     """
 
     def __init__(self) -> None:
-        self.rests: dict[int, Rest] = {}
+        self.unloaded: dict[int, UnloadedEntries] = {}
         self.resolved: set[tuple[int, bytes]] = set()
         self._weight = 0
 
@@ -55,13 +55,13 @@ class PartialDirectories:
 
     def begin(self, ino: int, *, is_listed: bool) -> None:
         """Mark a directory as partial. `is_listed` means that the local state has had all its entries until now."""
-        if ino not in self.rests:
-            self.rests[ino] = Rest(None if is_listed else 0)
+        if ino not in self.unloaded:
+            self.unloaded[ino] = UnloadedEntries(None if is_listed else 0)
             self._weight += _EMPTY_FILTER
 
     def end(self, ino: int) -> None:
         """Forget a directory whose lease has ended. The caller must advance the gates of HeldDirectories."""
-        if (rest := self.rests.pop(ino, None)) is not None:
+        if (rest := self.unloaded.pop(ino, None)) is not None:
             self._weight -= rest.weight
             self.forget_resolved()
 
@@ -70,7 +70,7 @@ class PartialDirectories:
         self.resolved = set()
 
     def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:
-        rest = self.rests[ino]
+        rest = self.unloaded[ino]
         for name in names:
             rest.names.add(name)
         rest.weight += len(names)
@@ -78,7 +78,7 @@ class PartialDirectories:
 
     def is_absent(self, ino: int, name: bytes) -> bool:
         """Whether a name without a local entry certainly does not exist."""
-        rest = self.rests.get(ino)
+        rest = self.unloaded.get(ino)
         return rest is None or (ino, name) in self.resolved or (rest.list_after is None and name not in rest.names)
 
     def unknown(self, txn: ReadTxn, names: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
@@ -89,11 +89,11 @@ class PartialDirectories:
         """
         missing = []
         for ino, name in names:
-            if ino not in self.rests or (ino, name) in self.resolved:
+            if ino not in self.unloaded or (ino, name) in self.resolved:
                 continue
             if txn.get(keys.dentry(ino, name)) is not None:
                 self.resolved.add((ino, name))
-                self.rests[ino].used += 1
+                self.unloaded[ino].used += 1
             elif not self.is_absent(ino, name):
                 missing.append((ino, name))
         return missing

@@ -8,8 +8,8 @@
 A change that was not applied may have been meant to keep others out of a file or a directory. That inode, with all below it,
 is *exposed*. The replay applies nothing that the program may have done in reliance on the change:
 - Writes to an exposed file go into a copy, including writes that are still in the buffer.
-- Nothing moves into an exposed directory, and an inode that may still protect an exposed inode does not move to another
-  directory.
+- Nothing moves into an exposed directory. An inode whose change was skipped does not move to another directory, and neither
+  does a directory that may still protect an exposed inode.
 - No permissions are widened on the way to an exposed inode, or below it.
 
 Files are reported only at the end, because a later rename may still move a file to where its program wants it.
@@ -48,7 +48,7 @@ _EXPOSED: Final = FsError(errno.EIO, "an earlier change that may have been meant
 _log = get_logger(__name__)
 
 
-class Made(NamedTuple):
+class LocalChange(NamedTuple):
     """A change that the mount has applied locally. `attr` and `name` describe the affected inode after the change."""
 
     request: pb.Request
@@ -70,7 +70,7 @@ class JournalReplay:
 
     def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
         self.affected: set[int] = set()
-        self.why = ""
+        self.reason = ""
         self._aside_files = aside_files
         self._send = send
         self._known_names = aside_files.names()
@@ -86,7 +86,7 @@ class JournalReplay:
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
 
-    async def change(self, local_change: Made) -> None:
+    async def change(self, local_change: LocalChange) -> None:
         """Replay the journal's next change."""
         request, attr = local_change.request, Attr(local_change.attr)
         kind = request.WhichOneof("op") or ""
@@ -201,7 +201,10 @@ class JournalReplay:
         return self._aside_files.meta.root not in ancestry or not self._exposed.isdisjoint(ancestry)
 
     def _is_file_exposed(self, attr: Attr) -> bool:
-        """Return whether a file is exposed. A file with several names is assumed to be, as soon as any inode is exposed."""
+        """Return whether a file is exposed.
+
+        A file with several names counts as exposed as soon as any inode is, because one of its names could be below that inode.
+        """
         if attr.fields.nlink != 1 and not stat.S_ISDIR(attr.fields.mode):
             return attr.ino in self._exposed or bool(self._exposed and attr.fields.nlink)
         return self._is_exposed(attr.ino, attr.fields.parent)
@@ -236,8 +239,8 @@ class JournalReplay:
     def _record_refusal(self, attr: Attr, error: FsError) -> str:
         """Record a refusal, so that an fsync of the inode or its directory reports it. Return the reason."""
         self.affected.update((attr.ino, attr.fields.parent))
-        self.why = error.detail or str(error)
-        return self.why
+        self.reason = error.detail or str(error)
+        return self.reason
 
     # --- names ---
 
@@ -348,8 +351,9 @@ class JournalReplay:
     # --- contents and attributes ---
 
     async def _replay_update(self, request: pb.Request, kind: str, attr: Attr) -> None:
-        """Replay a change of contents or attributes. Once a write is refused, all later changes of the file go into
-        its copy.
+        """Replay a change of contents or attributes.
+
+        Once a write is refused, all later changes of the file go into its copy.
         """
         copy = self._copies.get(attr.ino)
         first = self._give_pack_an_owner(request.commit_slices) if kind == "commit_slices" else None

@@ -24,7 +24,7 @@ from keelfs.client.lease.demand import REMOVALS
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import Packer
-from keelfs.client.lease.replay import Made
+from keelfs.client.lease.replay import LocalChange
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.declaration import Does, Leased
@@ -57,8 +57,8 @@ class Router:
         self.state = self.held.state
         self.journal = self.held.journal
         self.leased = self.state.inodes
-        #: Called with each local change before it enters the journal: the request, its response, and whether it may be queued
-        #: there.
+        #: Called with each local change before it enters the journal. The arguments are the request, its response, and whether
+        #: the change may have to wait in the journal's queue.
         self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
         self._link = link
         self._loop = asyncio.get_running_loop()
@@ -144,7 +144,7 @@ class Router:
         handler = local_reads.ANSWERS.get(kind)
         if handler is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
             return None
-        if kind == "readdir" and (message.ino in self.state.partial.rests or message.HasField("from_name")):
+        if kind == "readdir" and (message.ino in self.state.partial.unloaded or message.HasField("from_name")):
             return None
         if kind == "read_slices" and message.ino in self.state.in_trash:
             return None
@@ -216,7 +216,7 @@ class Router:
         if self.journal.packer is not None:
             self.journal.packer.note_user()
         message, state = getattr(request, kind), self.state
-        named, subdirectories = footprint.reach(state.store, kind, message)
+        named, subdirectories = footprint.touched_inodes(state.store, kind, message)
         if not state.inodes.issuperset(named):
             waiting = self._acquire(kind, footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
@@ -259,8 +259,10 @@ class Router:
         return await self.change(request, may_acquire=named[0] in self.state.in_trash)  # the name may be a subdirectory
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
-        """Return how many bytes of the journal's window a change of local inodes uses, or None if the service must
-        decide it.
+        """Return how many bytes of the journal's window (footprint.WINDOW_BYTES) a change of local inodes uses.
+
+        Return None if the change cannot be applied locally now: either the service must decide it, or an entry or quota
+        headroom must be fetched first.
         """
         state = self.state
         if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
@@ -268,7 +270,7 @@ class Router:
         if state.in_trash and kind not in REMOVALS and not state.in_trash.isdisjoint(named):
             return None
         # Only the service knows whether a partial directory is empty.
-        if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):
+        if subdirectories and not state.partial.unloaded.keys().isdisjoint(subdirectories):
             return None
         for field in _NAME_FIELDS[kind]:
             if getattr(message, field) == namespace.NAME:  # the snapshot directory may exist without an entry
@@ -379,7 +381,7 @@ class Router:
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
         parent = result.parent
         acl_bytes = parent.attribute_bytes if parent is not None and (parent.acl or parent.default_acl) else 0
-        self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
+        self.journal.add(LocalChange(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
         if named[0] == self.held.rotation.directory:
             self.held.rotation.changes += 1
         # Trim only after the change is in the journal. Otherwise its directory could be returned without waiting for it.
@@ -425,8 +427,9 @@ class Router:
         """Send a change that leaves the local state valid."""
         if (reads := request.note_reads).inodes and self.state.inodes:
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
-        # These requests bypass the journal. A caller that waits for a lock needs the request's seq at once, and has already
-        # waited for the journal itself. An allocation that returns ranges must not overtake the commits that use them.
+        # Three kinds of requests bypass the journal: independent changes, allocations, and lock requests that may wait. The
+        # caller of such a lock request needs its seq at once, and has already waited for the journal itself. An allocation that
+        # also returns ranges is excluded, because it must not overtake the commits that use them.
         only_takes_numbers = kind == "allocate_ids" and not request.allocate_ids.returned
         if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)

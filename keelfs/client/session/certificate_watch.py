@@ -41,10 +41,10 @@ class CertificateWatch:
 
     async def run(self) -> None:
         while True:
-            await self.look(time.time())
+            await self.check(time.time())
             await asyncio.sleep(self._meta.attachment.ttl_s * CHANCE.uniform(0.1, 0.5))
 
-    async def look(self, now_s: float) -> None:
+    async def check(self, now_s: float) -> None:
         """Check the credential files once. `now_s` is in seconds since the epoch."""
         trusted, credential = await asyncio.to_thread(self._read)
         removed_cas, self._trusted = self._trusted - trusted, trusted
@@ -67,8 +67,9 @@ class CertificateWatch:
         return credential.partition(b".")[0] != self._credential.partition(b".")[0]  # the header holds the signer's certificate
 
     async def _is_usable(self, credential: bytes) -> bool:
-        """Return whether the session can continue with a new credential, so that a bad one does not cost a working
-        connection.
+        """Return whether the session can continue with a new credential.
+
+        Without this check, the mount would give up a working connection for a credential that the servers refuse.
         """
         names = _certificate_names if self._token is None else _token_names
         if await asyncio.to_thread(lambda: names(credential) == names(self._credential)):

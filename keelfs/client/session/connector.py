@@ -136,7 +136,7 @@ class Connector:
         reviewing, review = BackgroundTasks(), None
         try:
             while True:
-                if review is None and (self._dialer.placement.wish != LEADER or self._dialer.is_proxied):
+                if review is None and (self._dialer.placement.preference != LEADER or self._dialer.is_proxied):
                     review = reviewing.start(self._review())
                 # The first frame on the new stream lets other mounts' changes return, so stale pages must be dropped before it.
                 for waiting in filter(None, self._events.before_stream.ask()):
@@ -180,7 +180,7 @@ class Connector:
                 await self._clock.sleep(timeouts.return_s)  # the move may use the standby connection
             if self._receiver.connected:
                 await self._dialer.stand_by()
-            every_s = timeouts.review_s * placement.slowdown if placement.wish in (AUTO, LEADER) else timeouts.return_s
+            every_s = timeouts.review_s * placement.slowdown if placement.preference in (AUTO, LEADER) else timeouts.return_s
             await self._clock.sleep(every_s * self._rng.uniform(0.5, 1.5))
             node = await self._dialer.better_node() if self._receiver.connected else None
             if node is not None and not self._sender.is_detaching:
@@ -214,8 +214,9 @@ class Connector:
         return await self._search_again(None)
 
     def _stream_ended(self, ended: StreamEnded, *, is_planned: bool) -> None:
-        """Drop the state that depended on the stream, and notify the listeners. Raises ClientError if the session was taken
-        over.
+        """Drop the state that depended on the stream, and notify the listeners.
+
+        Raises ClientError if the session was taken over.
         """
         if ended.end is StreamEnd.TAKEN_OVER:
             raise ClientError("Another process has taken over this session.")
@@ -238,7 +239,9 @@ class Connector:
         """Switch to a new leader that was found while the current node did not answer."""
         await last.close()
         _log.warning(
-            "the metadata server does not answer, another one leads", url=str(self._url), leader=str(connection.address)
+            "the metadata server does not answer; switching to the new leader",
+            url=str(self._url),
+            leader=str(connection.address),
         )
         # This must precede the check below, because listeners add the holds of cached opens.
         self._events.reset.emit(LOST)
@@ -264,7 +267,7 @@ class Connector:
                     limit_s = timeouts.crowded_s
                 else:
                     limit_s = timeouts.election_s
-                if not (is_full or failure.may_pass) or self._clock.time() >= started_s + limit_s:
+                if not (is_full or failure.is_transient) or self._clock.time() >= started_s + limit_s:
                     raise self._refusal(failure) from None
             await self._clock.sleep(self._backoff.next())
 
@@ -403,7 +406,7 @@ class Connector:
         """Log the problem that prevents a connection, but only when it changes, and at a limited rate."""
         if failure.end is StreamEnd.LOST:
             _log.debug("no node accepts the session", url=str(self._url), why=str(failure))
-            if (note := self._dialer.access.note) and note.path and not failure.may_pass and self._last_logged != _MOVED:
+            if (note := self._dialer.access.note) and note.path and not failure.is_transient and self._last_logged != _MOVED:
                 self._last_logged = _MOVED
                 _log.info(_MOVED, file=str(note.path))
             return

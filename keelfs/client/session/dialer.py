@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
-from keelfs.client.session.node_note import Whereabouts, addresses_for_commands
+from keelfs.client.session.node_note import ClusterAddresses, addresses_for_commands
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import LEARNED_MAX, DialRound, Endpoints
 from keelfs.client.session.standby import Standby
@@ -52,7 +52,7 @@ CROWD_MAX_S: Final = 15.0
 _TTL_PART: Final = 1 / 6
 # An ID that no session has. A proxy treats it as one of its own, and refuses it without asking the leader.
 _NO_SESSION: Final = 2**63 - 1
-_NO_SESSION_AT_LEADER: Final = 2**61  # Another ID that no session has, but about which a proxy must ask the leader.
+_NO_SESSION_AT_LEADER: Final = 2**61  # another ID that no session has, but about which a proxy must ask the leader
 
 
 class AttachedStream(NamedTuple):
@@ -82,14 +82,16 @@ class NotFound(ClientError):
         return last if last is not None and _is_final(last) else None
 
     @property
-    def may_pass(self) -> bool:
+    def is_transient(self) -> bool:
         """Whether the failure is probably temporary."""
         return self.end is StreamEnd.LOST and any(ended.verdict or ended.reset for _, ended in self.failures)
 
     @property
     def is_crowded(self) -> bool:
-        """Whether this looks like the rush after a failover: one node did not answer in time, and another one names it as the
-        leader, or turns connections away."""
+        """Whether the failures suggest the overload that follows a failover.
+
+        That is the case if one node did not answer in time, and another node names it as the leader or resets connections.
+        """
         silent = {address for address, ended in self.failures if ended.pending}
         is_busy = any(ended.reset or ended.hint in silent for _, ended in self.failures)
         return self.end is StreamEnd.LOST and bool(silent) and is_busy
@@ -169,7 +171,7 @@ class Dialer:
         if self._own_note is not None and self._current is not None:
             nodes = self.placement.nodes
             for_commands = addresses_for_commands(self._own_note.url.addresses, nodes, self._current, self._port_shift)
-            self._own_note.keep(Whereabouts(self._cluster, tuple(map(str, nodes or [self._current])), for_commands))
+            self._own_note.keep(ClusterAddresses(self._cluster, tuple(map(str, nodes or [self._current])), for_commands))
 
     def _usable(self, texts: Iterable[str]) -> list[Address]:
         addresses = []
@@ -222,11 +224,13 @@ class Dialer:
         if not nodes or not (cluster := self._cluster or noted.cluster):
             raise failure
         try:
-            connection = await self._search(None, False, None, Whereabouts(cluster, tuple(map(str, nodes))))
+            connection = await self._search(None, False, None, ClusterAddresses(cluster, tuple(map(str, nodes))))
         except NotFound as second_failure:
             raise NotFound([*failure.failures, *second_failure.failures]) from None
         _log.warning(
-            "no node in the URL answers, but a noted one does; update the URL", url=str(note.url), node=str(connection.address)
+            "no node in the URL answers, but a node at a saved address does; update the URL",
+            url=str(note.url),
+            node=str(connection.address),
         )
         return connection
 
@@ -293,7 +297,7 @@ class Dialer:
         placement.leader = next(iter(self._usable([attached.leader])), None)
 
     async def _search(
-        self, first: Address | None, others_only: bool, last: ClientStream | None, noted: Whereabouts | None = None
+        self, first: Address | None, others_only: bool, last: ClientStream | None, noted: ClusterAddresses | None = None
     ) -> AttachedStream:
         attach = self._attach()
         avoid = self._current if others_only else None
@@ -304,7 +308,7 @@ class Dialer:
         ranked = [address for address in self.placement.ranked() if address != self._lost]
         if self._lost is not None and (standby := self.standby.address) in ranked:
             ranked.sort(key=lambda address: address != standby)
-        order = [address for address in (*ranked, *self.placement.guessed(self._endpoints.all)) if address != avoid]
+        order = [address for address in (*ranked, *self.placement.dial_order(self._endpoints.all)) if address != avoid]
         base_s = self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s
         if noted is not None:
             attach.cluster, order = noted.cluster, self._usable(noted.nodes)
@@ -375,7 +379,7 @@ class Dialer:
         attach.process, attach.search = self._process, next(self._searches)
         placement.seed = attach.secret or attach.new_secret
         attach.any_node = placement.takes_any_node
-        attach.any_proxy = placement.wish != LEADER and not placement.session
+        attach.any_proxy = placement.preference != LEADER and not placement.session
         if self.access.token is not None:
             attach.token = self.access.token.current()
         return attach
@@ -396,8 +400,9 @@ class Dialer:
         avoid: Address | None,
         wait_s: float | None,
     ) -> AttachedStream | None:
-        """Wait up to `wait_s` for an attempt to finish. Record failures, and return the first stream that has
-        attached, if any.
+        """Wait up to `wait_s` for an attempt to finish, and record any failures.
+
+        Return the first stream that has attached, or None.
         """
         done, _ = await asyncio.wait(attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
@@ -409,7 +414,9 @@ class Dialer:
                 ended = self._classify(address, error)
                 failures.append((address, ended))
                 if ended.referral:
-                    dial_round.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
+                    dial_round.referred(
+                        address, self.placement.dial_order([node.as_reported_by(address) for node in ended.referral])
+                    )
                     continue
                 dial_round.failed(address, None if ended.hint == avoid else ended.hint)
                 if _is_final(ended):

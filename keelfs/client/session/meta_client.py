@@ -11,7 +11,7 @@
     dialer.py      Dialer         which node serves the session
     events.py      SessionEvents  how the rest of the client learns of all that
 
-A response is safe to act on because of this invariant: `Session` forgets a change only when it is answered.
+No change is lost between two streams, because `Session` keeps each change until it is answered.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class MetaClient:
         """Create a client that is not attached yet.
 
         `options` has fields to set in every Attach, such as `consistency`. The client takes exclusive leases only if `router`
-        is given. `node` is the preferred node (Placement.wish).
+        is given. `node` is the preferred node (Placement.preference).
         """
         access = access or ConnectionSecurity()
         timeouts = timeouts or Timeouts()
@@ -167,14 +167,14 @@ class MetaClient:
         await client.connector.start()
         return client
 
-    async def connect_beside(self, volume: str, others: Iterable[Address], connect: Connect) -> MetaClient:
+    async def connect_to_volume(self, volume: str, others: Iterable[Address], connect: Connect) -> MetaClient:
         """Attach to another volume of the cluster, with the same options. Raises ClientError.
 
         `others` has nodes of other Raft groups, in case this client's group is down.
         """
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
-        node, access = dialer.placement.wish, replace(dialer.access, owns_note=False)
+        node, access = dialer.placement.preference, replace(dialer.access, owns_note=False)
         return await connect(url, self._name, access=access, options=self._options, router=self._make_router, node=node)
 
     async def connect_for_user(self, uid: int, subdir: bytes, delegation: pb.Delegation) -> MetaClient:

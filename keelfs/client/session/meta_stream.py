@@ -145,7 +145,7 @@ async def _open(
         # the client sees that or a reset depends on the timing.
         is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
         if ended.end is not None or (ended.cause is not None and not is_cut):
-            raise explained(ended) from None
+            raise classify_disconnect(ended) from None
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
         if (waited_s := lease_time() - began_s) > _REJECTED_WITHIN_S:
@@ -172,7 +172,7 @@ async def round_trip_s(address: Address, timeout_s: float) -> float | None:
     return None
 
 
-def explained(ended: Disconnected) -> StreamEnded:
+def classify_disconnect(ended: Disconnected) -> StreamEnded:
     """Translate a disconnect into a StreamEnded, which classifies the cause and explains it to the user."""
     if ended.end is not None:
         return _from_end_frame(ended.end)

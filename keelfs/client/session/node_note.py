@@ -35,7 +35,7 @@ _log = get_logger(__name__)
 _BYTES_MAX: Final = 64 << 10
 
 
-class Whereabouts(NamedTuple):
+class ClusterAddresses(NamedTuple):
     """A cluster's id, as in Attached, and the client addresses of its nodes."""
 
     cluster: str = ""
@@ -74,13 +74,13 @@ class MemoryNote:
 
     def __init__(self, url: VolumeUrl) -> None:
         self.url: Final = url
-        self._whereabouts = Whereabouts()
+        self._addresses = ClusterAddresses()
 
-    def read(self) -> Whereabouts:
-        return self._whereabouts
+    def read(self) -> ClusterAddresses:
+        return self._addresses
 
-    def keep(self, whereabouts: Whereabouts) -> None:
-        self._whereabouts = whereabouts
+    def keep(self, addresses: ClusterAddresses) -> None:
+        self._addresses = addresses
 
 
 @lru_cache(1024)
@@ -98,9 +98,10 @@ class NodeNote(MemoryNote):
         self._last_error = ""
         self._writer = ThreadPoolExecutor(1, "note")  # a single thread, so that the newest list is written last
 
-    def read(self) -> Whereabouts:
-        """Read the note. The result is empty if the file is missing, invalid, untrusted or for another URL. This
-        call blocks.
+    def read(self) -> ClusterAddresses:
+        """Read the note from its file. This call blocks.
+
+        The result is empty if the file is missing, invalid, untrusted or for another URL.
         """
         try:
             # After `sudo -E`, root's note is in the home of a plain user, who must not choose the servers of root's commands.
@@ -113,20 +114,20 @@ class NodeNote(MemoryNote):
                 raise TypeError("'nodes' is not a list")
             if fields["url"] == str(self.url):
                 lists = (tuple(map(str, fields.get(name, ())[:LEARNED_MAX])) for name in ("nodes", "for_commands"))
-                return Whereabouts(str(fields["cluster"]), *lists)
+                return ClusterAddresses(str(fields["cluster"]), *lists)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
             if self._last_error != repr(error):
                 self._last_error = repr(error)
-                _log.warning("the note of the cluster's nodes cannot be read", path=str(self.path), why=self._last_error)
-        return Whereabouts()
+                _log.warning("cannot read the saved addresses of the cluster", path=str(self.path), why=self._last_error)
+        return ClusterAddresses()
 
-    def keep(self, whereabouts: Whereabouts) -> None:
+    def keep(self, addresses: ClusterAddresses) -> None:
         """Write the note in the background, if it has changed."""
-        if whereabouts != self._whereabouts:
-            self._whereabouts = whereabouts
-            self._writer.submit(self._write, whereabouts)
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._writer.submit(self._write, addresses)
 
     def remove_if_needless(self) -> None:
         """Remove the note after an unmount, if all its addresses are in the URL anyway."""
@@ -134,12 +135,12 @@ class NodeNote(MemoryNote):
             with contextlib.suppress(OSError):
                 self.path.unlink()
 
-    def _write(self, whereabouts: Whereabouts) -> None:
-        if whereabouts == self.read():
+    def _write(self, addresses: ClusterAddresses) -> None:
+        if addresses == self.read():
             return
         try:
             make_directory(self.path.parent)
             with drafting(self.path) as file:
-                file.write(json.dumps({"url": str(self.url), **whereabouts._asdict()}, indent=1).encode() + b"\n")
+                file.write(json.dumps({"url": str(self.url), **addresses._asdict()}, indent=1).encode() + b"\n")
         except OSError as error:
-            _log.info("the cluster's nodes cannot be noted, so the next start needs one of those in the URL", why=str(error))
+            _log.info("cannot save the cluster's addresses, so the next start depends on a node in the URL", why=str(error))

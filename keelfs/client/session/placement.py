@@ -33,11 +33,11 @@ _MEASUREMENTS: Final = 3
 class Placement:
     """Ranks the nodes for a client.
 
-    `wish` is the user's preference: AUTO, LEADER or an address. An invalid address raises ClientError. The other fields are
-    learned from the cluster.
+    `preference` is the node that the user prefers: AUTO, LEADER or an address. An invalid address raises ClientError. The other
+    fields are learned from the cluster.
     """
 
-    wish: str = LEADER
+    preference: str = LEADER
     is_snapshot: bool = False
     session: int = 0  # 0 until the first attach
     sessions: int = 0  # the approximate number of sessions in the cluster
@@ -49,7 +49,7 @@ class Placement:
     _measurements: Counter[Address] = field(init=False, default_factory=Counter)
 
     def __post_init__(self) -> None:
-        self._named = None if self.wish in (AUTO, LEADER) else parse_address(self.wish)
+        self._named = None if self.preference in (AUTO, LEADER) else parse_address(self.preference)
 
     @property
     def has_proxies(self) -> bool:
@@ -73,12 +73,12 @@ class Placement:
         """Whether the client ranks the nodes. Otherwise it looks for the leader."""
         if self._named is not None:
             return self.has_proxies or not self.session  # only the first attach tells whether there are proxies
-        return self.wish == AUTO and self.has_proxies and (self.is_snapshot or self.sessions > FEW)
+        return self.preference == AUTO and self.has_proxies and (self.is_snapshot or self.sessions > FEW)
 
     @property
     def takes_any_node(self) -> bool:
         """Whether any node may serve (Attach.any_node). A mount of a snapshot does not have to know a leader."""
-        return self.spreads or (self.is_snapshot and self.wish != LEADER)
+        return self.spreads or (self.is_snapshot and self.preference != LEADER)
 
     def unmeasured(self) -> list[Address]:
         """Return the nodes whose round trip should be measured, because it is unknown or may be overestimated."""
@@ -94,12 +94,12 @@ class Placement:
         far_s = 2 * min(times_s.values(), default=math.inf) + _FAR_S
         return {node for node, time_s in times_s.items() if time_s > far_s}
 
-    def guessed(self, addresses: Sequence[Address]) -> Sequence[Address]:
+    def dial_order(self, addresses: Sequence[Address]) -> Sequence[Address]:
         """Return the addresses in the order in which to try them.
 
         A new client starts with the node at which it will probably stay, which saves a TLS handshake.
         """
-        return sorted(addresses, key=self._hash) if self.wish == AUTO and not self.session else addresses
+        return sorted(addresses, key=self._hash) if self.preference == AUTO and not self.session else addresses
 
     def _hash(self, node: Address) -> bytes:
         return hashlib.blake2b(self.seed + str(node).encode()).digest()

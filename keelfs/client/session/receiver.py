@@ -25,8 +25,8 @@ from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
 from keelfs.client.session.dialer import AttachedStream, Dialer, NotFound
 from keelfs.client.session.events import LOST, SessionEvents
-from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, explained
-from keelfs.client.session.redial import TICK_S, Doubt, Pulse
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, classify_disconnect
+from keelfs.client.session.redial import TICK_S, LivenessAction, Pulse
 from keelfs.client.session.sender import RequestSender
 from keelfs.client.session.server_time import ServerTime
 from keelfs.client.session.session import Session
@@ -178,7 +178,7 @@ class FrameReceiver:
         self._sender.wake()
 
     def ended(self, ended: Disconnected) -> None:
-        self.stop(explained(ended))
+        self.stop(classify_disconnect(ended))
 
     def _notify(self, notifications: Iterable[pb.Notification]) -> StreamEnded | None:
         """Emit notifications. Return a StreamEnded if one of them reports that the session has expired."""
@@ -240,8 +240,8 @@ class FrameReceiver:
         if self._stream is not None:
             self._stream.abort()
         self.connected = False
-        # Reset the caches now, because the caller is about to use them. The lease stays lapsed until the connector has handled
-        # the end of the stream, because callers may still cache answers that arrived earlier.
+        # Reset the caches now, because a caller of `check_lease` may be about to use them. The lease stays lapsed until the
+        # connector has handled the end of the stream, because callers may still cache answers that arrived earlier.
         self._events.reset.emit(LOST)
         return True
 
@@ -281,16 +281,21 @@ class FrameReceiver:
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
         # A renewal proves that the node still leads. Asking the others would only add handshakes to a busy cluster's work.
         action = self._pulse.tick(
-            stream.received, self.answered + self._renewals, waiting=waiting, patience_s=self._dialer.crowd_s
+            stream.received, self.answered + self._renewals, waiting=waiting, probe_delay_s=self._dialer.crowd_s
         )
         self._renew()
-        if action is Doubt.NONE:
+        if action is LivenessAction.NONE:
             return
-        if Doubt.LOST in action:
-            self.stop(StreamEnded(StreamEnd.LOST, "the server has fallen silent"))
-        elif Doubt.PROBE in action and not self._probing.is_busy and self._dialer.has_others and not self._sender.is_detaching:
+        if LivenessAction.LOST in action:
+            self.stop(StreamEnded(StreamEnd.LOST, "the server has stopped responding"))
+        elif (
+            LivenessAction.PROBE in action
+            and not self._probing.is_busy
+            and self._dialer.has_others
+            and not self._sender.is_detaching
+        ):
             self._probing.start(self._probe_other_nodes(), name="meta client's search for another leader")
-        if Doubt.PING in action:
+        if LivenessAction.PING in action:
             stream.ping()
 
     async def _probe_other_nodes(self) -> None:

@@ -109,7 +109,7 @@ class DialRound:
             self._queue = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._queue]))
 
 
-class Doubt(enum.Flag):
+class LivenessAction(enum.Flag):
     """What to do about a stream that may be dead."""
 
     NONE = 0
@@ -119,8 +119,10 @@ class Doubt(enum.Flag):
 
 
 class Pulse:
-    """Checks every TICK_S whether a stream still receives anything. It counts ticks, not time: if the client itself was
-    stopped, that must not count against the server."""
+    """The failure detector of a stream, which checks every TICK_S whether anything still arrives.
+
+    It counts ticks rather than time. Otherwise a client that was itself suspended would conclude that the server is dead.
+    """
 
     def __init__(self) -> None:
         self._received = 0
@@ -128,19 +130,19 @@ class Pulse:
         self._silent = 0
         self._stalled = 0
 
-    def tick(self, received: int, answered: int, *, waiting: bool, patience_s: float = 0.0) -> Doubt:
+    def tick(self, received: int, answered: int, *, waiting: bool, probe_delay_s: float = 0.0) -> LivenessAction:
         """Decide whether to ping the node, probe the other nodes, or give up the stream.
 
         `received` and `answered` are the numbers of frames and answers so far. `waiting` means that requests are unanswered.
-        `patience_s` is an extra delay before other nodes are probed.
+        `probe_delay_s` is an extra delay before other nodes are probed.
         """
         self._silent = self._silent + 1 if received == self._received else 0
         self._stalled = self._stalled + 1 if waiting and answered == self._answered else 0
         self._received, self._answered = received, answered
         if self._silent >= LOST_TICKS:
-            return Doubt.LOST
-        action = Doubt.PING if self._silent == PING_TICKS else Doubt.NONE
-        stalled = self._stalled - STALL_TICKS - int(patience_s / TICK_S)
+            return LivenessAction.LOST
+        action = LivenessAction.PING if self._silent == PING_TICKS else LivenessAction.NONE
+        stalled = self._stalled - STALL_TICKS - int(probe_delay_s / TICK_S)
         if stalled >= 0 and (stalled < PROBES_DENSE_TICKS or stalled % PROBES_SPARSE_TICKS == 0):
-            action |= Doubt.PROBE
+            action |= LivenessAction.PROBE
         return action

@@ -72,8 +72,9 @@ class RequestSender:
     def send(
         self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
     ) -> asyncio.Future[pb.Response]:
-        """Send a request to the service, bypassing exclusive leases. If `answer` is given, it is used as the
-        returned future.
+        """Send a request to the service, bypassing exclusive leases.
+
+        If `answer` is given, it is used as the returned future.
         """
         return self.submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
 

@@ -32,8 +32,9 @@ class Standby:
 
     @property
     def address(self) -> Address | None:
-        """The standby connection's address, or None if there is no usable connection. Renewing the certificate makes it
-        unusable.
+        """The standby connection's address, or None if there is no usable connection.
+
+        A connection becomes unusable when the certificate is renewed.
         """
         connection = self._held
         return (

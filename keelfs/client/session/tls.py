@@ -44,7 +44,7 @@ class ClientTlsFiles:
     key: Path | None = None
 
     @classmethod
-    def given(cls, ca: str, cert: str, key: str) -> ClientTlsFiles | None:
+    def from_options(cls, ca: str, cert: str, key: str) -> ClientTlsFiles | None:
         """Build this from the TLS options, or return None if all are empty. Raises ClientError if they are inconsistent."""
         if not ca and not cert and not key:
             return None

@@ -28,8 +28,9 @@ class Visibility:
         answer.add_done_callback(partial(self._answered, ino))
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """Return an awaitable that completes when all other mounts see the file's answered changes, or None if they
-        already do.
+        """Return an awaitable that completes when all other mounts see the file's answered changes.
+
+        Return None if they already do.
         """
         answers = self._pending.get(ino)
         return None if answers is None else _wait_for_all(tuple(answers))

@@ -40,7 +40,7 @@ def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextMa
                     query = json.loads(await reader.readline())
                 await _answer(statistics, query, reader, writer)
         except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:
-            _log.warning("cannot answer a question on the statistics socket", why=repr(error)[:200])
+            _log.warning("cannot answer a request on the statistics socket", why=repr(error)[:200])
 
     return listening(path, answer, "`keelfs client profile` and `keelfs client log` cannot reach this mount")
 

@@ -70,9 +70,8 @@ class JobLoads:
         counts = self._counts.get((uid, pid))
         if counts is None:
             counts = self._counts[uid, pid] = ProcessCounts()
-            if (
-                pid and self._lookups_started - self._lookups_finished < _PROCESSES_MAX
-            ):  # Bound the backlog, because the thread may hang.
+            # Bound the backlog, because the thread may hang.
+            if pid and self._lookups_started - self._lookups_finished < _PROCESSES_MAX:
                 self._lookups_started += 1
                 self._thread.send(self._find_job, pid, counts)
         return counts

@@ -221,8 +221,9 @@ class RequestMeter:
         return sum(map(_settle, self._all_lanes()))
 
     def next_period(self) -> None:
-        """Start a new sampling period. Call this every few seconds, so that the gaps between samples shrink when the load
-        falls.
+        """Start a new sampling period.
+
+        Call this every few seconds, so that the gaps between samples shrink when the load falls.
         """
         for lane in self._all_lanes():
             lane.counts_before = lane.counts_before[1], _settle(lane)

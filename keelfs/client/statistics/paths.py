@@ -63,7 +63,7 @@ class InodePaths:
                 self._places.put(ino, place)
                 ino = place[0]
 
-    async def find_anew(self, ino: int) -> str:
+    async def find_current(self, ino: int) -> str:
         """Clear the cached names, and return the path of an inode. This is for callers that do not pass renames to `learn`."""
         self._places = Recent(_NAMES_MAX)
         await self.search([ino])

@@ -48,8 +48,9 @@ class Blocks:
         return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
 
     async def in_bulk(self, ino: int, offset: int, length: int) -> list[WarmupBlock]:
-        """Return the blocks of a range, like `of`. In a snapshot, a small file's map may come from a listing, and
-        be outdated.
+        """Return the blocks of a range like `of`, but with fewer requests when many files are warmed up.
+
+        In a snapshot, a small file's map may come from a directory listing, and may then be outdated.
         """
         files = self._files
         if files is not None and not offset and files.cache.meta.attachment.snapshot:

@@ -21,7 +21,7 @@ class Learning:
         self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.packed_above_bytes)
 
     def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        if self._models.is_over(file.ino):
+        if self._models.is_finished(file.ino):
             return
         if file.size > SAMPLE_BYTES_MAX:
             self._models.missed(file.ino, file.size, offset, ref)

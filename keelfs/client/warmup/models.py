@@ -69,7 +69,7 @@ class ModelPrefetch:
             if len(reading.missed) >= _MISSED_BLOCKS:
                 reading.task = self._tasks.start(self._load(ino, size, reading))
 
-    def is_over(self, ino: int) -> bool:
+    def is_finished(self, ino: int) -> bool:
         """Return whether the prefetch of an open file has finished, so that further misses have no effect."""
         reading = self._open.get(ino)
         return reading is not None and reading.task is not None and reading.task.done()

@@ -57,7 +57,7 @@ _LISTED_MAX: Final = 1 << 20  # files of one directory
 _LISTED_AT: Final = {MISSES_MIN: 512, 128: 16 << 10, 1024: 128 << 10, 8192: _LISTED_MAX}
 _ASCENDING_MIN: Final = 8  # like _IN_ORDER, before the directory is listed
 _UNUSED_MAX: Final = 2 * _LISTED_MAX  # listed entries
-_SURVEYED_FILES_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
+_SURVEYED_FILES_MAX: Final = 4 << 20  # the limit for all directories together; each file takes 13 bytes
 _DIRECTORIES_MAX: Final = 20_000
 _PACKS_MAX: Final = 8192
 _WAITING_MAX: Final = 256  # misses
@@ -222,8 +222,9 @@ class SamplePrefetch:
         return survey
 
     async def _sizes(self, directory: int, entries_max: int) -> list[tuple[int, int]] | None:
-        """Return the inode and size of each regular file in a directory, or None if that needs a listing beyond
-        `entries_max`.
+        """Return the inode and size of each regular file in a directory.
+
+        Return None if the listing is not cached, and would exceed `entries_max` entries or the remaining credit.
         """
         if (items := await self._blocks.listed(directory)) is not None:
             return [(entry.ino, size_of(entry.attr)) for entry in items if entry.type == _REGULAR and entry.attr]

@@ -57,7 +57,7 @@ def by_default(name: str) -> tuple[Grant, ...]:
     return (FIRST_ADMIN,) if name == FIRST_ADMIN.name else ()
 
 
-def every(txn: ReadTxn) -> Iterator[Grant]:
+def all_grants(txn: ReadTxn) -> Iterator[Grant]:
     """Yield all grants, ordered by identity."""
     names = {key[1:].decode("latin-1") for key, _ in txn.scan(keys.GRANTS)}
     for name in sorted(names | {FIRST_ADMIN.name}):

@@ -25,7 +25,7 @@ _DIGITS_IN_BUCKET: Final = 30  # the digits after the two that select the bucket
 #: The maximum number of tokens in a bucket. An issuer can revoke about 50,000 tokens before any bucket is full.
 BUCKET_MAX: Final = 256
 #: How long a revocation is kept after the token's expiry, because another node's clock may be behind.
-KEPT_S: Final = 24 * 3600
+RETENTION_S: Final = 24 * 3600
 
 
 def contains(txn: ReadTxn, token_id: str) -> bool:
@@ -58,4 +58,4 @@ def expiry_of(value: bytes) -> int:
 def _bucket(txn: ReadTxn, token_id: str, now_s: int) -> Iterator[tuple[bytes, bool]]:
     """Yield each key in a token's bucket, and whether it has expired and may be removed."""
     for key, value in islice(txn.scan(keys.revoked_token(token_id[:-_DIGITS_IN_BUCKET])), 4 * BUCKET_MAX):
-        yield key, expiry_of(value) + KEPT_S < now_s
+        yield key, expiry_of(value) + RETENTION_S < now_s

@@ -62,7 +62,7 @@ class Chosen:
         """Whether this file's data is copied."""
         if not self._choice:
             return True
-        coverage = self.part(inode.volume)
+        coverage = self.volume_coverage(inode.volume)
         if coverage is not Coverage.SOME:
             return coverage is Coverage.ALL
         if inode.nlink > ancestors.REACH and not inode.is_dir:
@@ -74,7 +74,7 @@ class Chosen:
             for count, parent in enumerate(parents)
         )
 
-    def part(self, volume: int) -> Coverage:
+    def volume_coverage(self, volume: int) -> Coverage:
         """Return how much of a volume is chosen."""
         if volume not in self._coverage:
             value = self._txn.get(keys.volume(volume))
@@ -95,10 +95,8 @@ class Chosen:
                 return True
             if directory and directory not in self._below:
                 value = self._txn.get(keys.inode(directory))
-                new_parents = {
-                    0 if value is None else codec.inode_parent(value),
-                    *self._saved_parents(directory),
-                } - children.keys()
+                live_parent = 0 if value is None else codec.inode_parent(value)
+                new_parents = {live_parent, *self._saved_parents(directory)} - children.keys()
                 children |= dict.fromkeys(new_parents, directory)
                 pending += new_parents
         self._below |= dict.fromkeys(children, False)

@@ -17,7 +17,7 @@ Rules
    progress. Its own entries give the same bytes, and so the same digest, as with all volumes. Such a mirror cannot be promoted.
  - Without the key, the state is not a mirror. `EndMirror` removes the key, and from then on the cluster accepts its own writes.
  - A mirror stops before the record that fences its source (succession.py). `TurnMirror` lets it follow the promoted cluster
-   instead, provided that it has exactly the records that this cluster had at its promotion. Both states are then equal.
+   instead, provided that it has exactly the records with which that cluster was promoted. Both states are then equal.
  - In a switchover, the fence writes this key at the source too, with the source's own id and index 0. The source then applies
    `TurnMirror` like any other mirror.
  - A site's volumes may be in several stores, but the key names only one. For a volume in another store, the setting
@@ -154,7 +154,7 @@ def find(txn: ReadTxn) -> Mirror | None:
     return None if value is None else decode(value)
 
 
-def needs(txn: ReadTxn) -> tuple[int, int]:
+def complete_up_to(txn: ReadTxn) -> tuple[int, int]:
     """Return the source index and time up to which this mirror has everything, including the data in its own store.
 
     Data that was removed later must not be deleted from the source's store yet. Returns (0, 0) if this is not a mirror.
@@ -168,7 +168,7 @@ def needs(txn: ReadTxn) -> tuple[int, int]:
 
 
 def holdings(txn: ReadTxn, mirror: Mirror) -> positions.Holdings:
-    """Describe what the mirror holds up to the index that `needs` returns. The list of volumes is cut at COVERS_MAX."""
+    """Describe what the mirror holds up to the index that `complete_up_to` returns, with at most COVERS_MAX volumes."""
     covers: Sequence[str] = ()
     if mirror.store is not None and mirror.store.whole:
         covers = mirror.store.only or (positions.ALL,)
@@ -226,7 +226,7 @@ class _MirrorBuffer(RecordingBuffer):
         return self._txn.scan(prefix, after)
 
 
-def mine(mirror: Mirror, record: MirrorRecord) -> MirrorRecord:
+def filter_record(mirror: Mirror, record: MirrorRecord) -> MirrorRecord:
     """Return the record as this mirror applies it, with its contents removed if its volume is not mirrored."""
     if not mirror.volumes or record.entry.volume in (CLUSTER, *mirror.volumes):
         return record
@@ -303,7 +303,7 @@ def _refusal(op: MirrorRecord, index: int, halted: str) -> Result:
     return Result(errno.EROFS, "another cluster has replaced the source")
 
 
-def keep(txn: WriteTxn, _: Context, op: MirrorStore) -> Result:
+def set_store(txn: WriteTxn, _: Context, op: MirrorStore) -> Result:
     """Set the mirror's store, or record that the store has all data up to an index.
 
     Raises EINVAL if this is not a mirror, and ESTALE if the mirror's store was changed in the meantime.
@@ -395,7 +395,7 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
         forks.raise_counters(txn, forks.APART + op.spread)
     forks.abort_moves(txn, ctx)
     if op.store:  # the store must come from the operation, because the MIRROR key differs between mirrors
-        _move_in(txn, op)
+        _switch_stores(txn, op)
     return Result(first=epoch, count=1)
 
 
@@ -407,7 +407,7 @@ def _store_for_backups(txn: ReadTxn, op: EndMirror) -> str:
     return op.store
 
 
-def backups_belong_in(txn: ReadTxn) -> str:
+def intended_backup_store(txn: ReadTxn) -> str:
     """Return the store to which a promoted mirror should move its backups, or "" if no move is needed.
 
     A move is needed while the backups still go to the former source's location, which may be lost with that site. Only a
@@ -485,12 +485,12 @@ def is_whole(mirror: Mirror) -> bool:
     return mirror.store is not None and mirror.store.whole and mirror.store.index == mirror.index
 
 
-def moving_in(mirror: Mirror, op: EndMirror) -> EndMirror:
+def with_own_store(mirror: Mirror, op: EndMirror) -> EndMirror:
     """Return `op` completed with the mirror's current store, if the mirror has one."""
     return op if mirror.store is None else replace(op, store=mirror.store.url, whole=is_whole(mirror), only=mirror.store.only)
 
 
-def _move_in(txn: WriteTxn, op: EndMirror) -> None:
+def _switch_stores(txn: WriteTxn, op: EndMirror) -> None:
     """Move the volumes to another store. Data that was not copied is read from the previous one."""
     for key, value in list(txn.scan(keys.VOLUME)):
         volume = codec.decode_volume(keys.short_at(key, 1), value)

@@ -98,11 +98,9 @@ def _pending_deletion(_: Volume, value: bytes, shift_ns: int) -> bytes:
 
 def _account(_: Volume, value: bytes, shift_ns: int) -> bytes:
     account = codec.decode_account(value)
-    return (
-        codec.encode_account(account._replace(since_ns=max(_shift_time(account.since_ns, shift_ns), 1)))
-        if account.since_ns
-        else value
-    )
+    if not account.since_ns:
+        return value
+    return codec.encode_account(account._replace(since_ns=max(_shift_time(account.since_ns, shift_ns), 1)))
 
 
 def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:

@@ -142,7 +142,7 @@ def text(handover: Handover) -> str:
 def require_newer(txn: ReadTxn, claimed_epoch: int) -> None:
     """Raise FsError (EINVAL) unless the epoch that another cluster claims is above this one's."""
     if claimed_epoch <= epoch(txn):
-        raise FsError(errno.EINVAL, f"epoch {claimed_epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
+        raise FsError(errno.EINVAL, f"epoch {claimed_epoch} is over: this cluster has owned its data since epoch {epoch(txn)}")
 
 
 def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:

@@ -25,7 +25,7 @@ _ANSWER_SLICES_MAX: Final = 1024
 _ANSWER_BYTES_MAX: Final = 256 << 10
 
 
-def keep(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -> None:
+def record(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -> None:
     """Record the digests of a new slice of `size` bytes. They are ignored unless there is one for each block."""
     if digests and txn.get(keys.volume(volume)) is not None:  # a leaseholder has no volume record, and needs no digests
         block_bytes = _block_bytes(txn.get(keys.volume(volume)) or b"")

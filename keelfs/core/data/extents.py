@@ -51,8 +51,8 @@ _RECORD_WORK: Final = 3
 _EXTENTS_PER_SLICE: Final = 16
 
 
-class Held(NamedTuple):
-    """A slice as stored in a chunk's extents."""
+class SliceRef(NamedTuple):
+    """A chunk's reference to a slice: the slice's number and size, and whether its data is inline."""
 
     slice: int
     size: int
@@ -63,7 +63,7 @@ class Spliced(NamedTuple):
     """The result of a change: the new value (EMPTY if nothing is left), and the slices it freed."""
 
     value: bytes
-    freed: list[Held]
+    freed: list[SliceRef]
 
 
 def check(value: bytes) -> int:
@@ -122,7 +122,7 @@ def replace(value: bytes, start: int, end: int, new_extents: Sequence[Extent]) -
 
 
 def _spliced(value: bytes, cut: bytes) -> Spliced:
-    return Spliced(value, unheld(value, _slices_in(cut)) if cut else [])
+    return Spliced(value, unreferenced(value, _slices_in(cut)) if cut else [])
 
 
 def _put(buffer: bytearray, start: int, end: int, new_extents: Sequence[Extent]) -> bytes:
@@ -228,15 +228,15 @@ def truncate(value: bytes, length: int) -> Spliced:
     return splice(value, Extent(length, CHUNK_BYTES - length, 0, 0, 0, False))
 
 
-def slices(value: bytes) -> list[Held]:
+def slices(value: bytes) -> list[SliceRef]:
     """Return the distinct slices of a chunk, in the order of their first extents."""
     check(value)
     return _slices_in(value[1:])
 
 
-def _slices_in(records: bytes) -> list[Held]:
+def _slices_in(records: bytes) -> list[SliceRef]:
     pairs = dict.fromkeys(_ID_AND_SIZE.iter_unpack(records))
-    return [Held(number, size & ~_INLINE, size >= _INLINE) for number, size in pairs if number != ZEROS]
+    return [SliceRef(number, size & ~_INLINE, size >= _INLINE) for number, size in pairs if number != ZEROS]
 
 
 def in_objects(value: bytes) -> list[tuple[int, int]]:
@@ -266,9 +266,11 @@ def require_capacity(index: int, old: bytes, new: bytes) -> None:
         raise FsError(errno.EFBIG, f"chunk {index} would have more than {CHUNK_SLICES_MAX} slices; compact the file")
 
 
-def distinct(extents: Iterable[Extent]) -> list[Held]:
+def distinct(extents: Iterable[Extent]) -> list[SliceRef]:
     """Return the distinct slices of these extents."""
-    return list(dict.fromkeys(Held(extent.slice, extent.size, extent.inline) for extent in extents if extent.slice != ZEROS))
+    return list(
+        dict.fromkeys(SliceRef(extent.slice, extent.size, extent.inline) for extent in extents if extent.slice != ZEROS)
+    )
 
 
 def inline_bytes(value: bytes) -> int:
@@ -361,7 +363,7 @@ def _merge_zeros(
     return start, end, extended
 
 
-def unheld(value: bytes, slices: Iterable[Held]) -> list[Held]:
+def unreferenced(value: bytes, slices: Iterable[SliceRef]) -> list[SliceRef]:
     """Return the distinct slices in `slices` that have no extent in the chunk, in their original order."""
     candidates = list(dict.fromkeys(slices))
     if len(candidates) > _FEW:

@@ -3,7 +3,7 @@
 A plan is a list of changes, at most one per record. Planning decides and may refuse; `write` writes. Data never moves: extents
 are cut, shifted and shared. Ranges are exact to the byte; only operations that shift the file need multiples of UNIT.
 
-Copying, allocating, zeroing and punching accept ranges of any length, but do only as much at a time as `reach` says, at most
+Copying, allocating, zeroing and punching accept ranges of any length, but handle only `step_length` bytes at a time: at most
 STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not delayed. The caller continues from there.
 
 A shift cannot be split. Beyond SHIFTED_CHUNKS_MAX chunks or SHIFTED_EXTENTS_MAX extents it is refused with EFBIG, like any
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core.context import Context
 from keelfs.core.data import extents
-from keelfs.core.data.extents import EMPTY, Held, Spliced
+from keelfs.core.data.extents import EMPTY, SliceRef, Spliced
 from keelfs.core.data.slices import ChunkRun, chunk_runs, put_run, release, share
 from keelfs.core.errors import FsError
 from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, Extent, Inode
@@ -45,8 +45,8 @@ class ChunkChange(NamedTuple):
     first: int
     last: int
     value: bytes
-    gained: list[Held]
-    freed: list[Held]
+    gained: list[SliceRef]
+    freed: list[SliceRef]
     allocated: int
 
 
@@ -76,7 +76,7 @@ def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[ChunkChan
         put_run(txn, inode, ChunkRun(change.first, change.last, change.value))
 
 
-def reach(txn: ReadTxn, inode: Inode, offset: int, length: int) -> int:
+def step_length(txn: ReadTxn, inode: Inode, offset: int, length: int) -> int:
     """Return how many bytes of a range one operation may copy or replace. This is at least one.
 
     A chunk with many extents always starts a new operation, so that a client knows which chunk has reached its limits.
@@ -110,7 +110,7 @@ def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
     return (last + 1 - count) * CHUNK_BYTES
 
 
-def many_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
+def batch_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
     """Return the first batch of runs beyond a file's end if they are too many for one operation, and [] otherwise."""
     batch: list[ChunkRun] = []
     total = 0
@@ -203,7 +203,7 @@ def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, distance: int) -> 
     for index, chunk_extents in by_chunk.items():
         old, new = records.get(index, EMPTY), extents.encode(chunk_extents)
         if old != new:
-            freed = extents.unheld(new, extents.slices(old))
+            freed = extents.unreferenced(new, extents.slices(old))
             change = _change(ChunkSpan(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(chunk_extents))
             changes.append(_require_inline_capacity(change, errno.EFBIG))
     return changes
@@ -273,12 +273,12 @@ def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
     return max(offset - base, 0), min(end - base, CHUNK_BYTES)
 
 
-def _change(before: ChunkSpan, after: Spliced, slices: Sequence[Held] = ()) -> ChunkChange:
+def _change(before: ChunkSpan, after: Spliced, slices: Sequence[SliceRef] = ()) -> ChunkChange:
     """Build the change of a span of chunks, and check their limits. The new contents refer to `slices`."""
     old = before.value
     extents.require_capacity(before.last, old, after.value)
     allocated = extents.growth(before.last, old, after.value) * (before.last - before.first + 1)
-    return ChunkChange(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
+    return ChunkChange(before.first, before.last, after.value, extents.unreferenced(old, slices), after.freed, allocated)
 
 
 def _require_inline_capacity(change: ChunkChange, code: int) -> ChunkChange:

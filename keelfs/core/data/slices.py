@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.data import extents
-from keelfs.core.data.extents import Held
+from keelfs.core.data.extents import SliceRef
 from keelfs.core.model import CHUNK_BYTES, Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -38,7 +38,7 @@ class ChunkRun(NamedTuple):
     value: bytes
 
 
-def share(txn: WriteTxn, slice_refs: Iterable[Held]) -> None:
+def share(txn: WriteTxn, slice_refs: Iterable[SliceRef]) -> None:
     """Add a record as an owner of these slices, which already have one."""
     for ref in slice_refs:
         add_owners(txn, ref.slice, 1)
@@ -49,7 +49,7 @@ def add_owners(txn: WriteTxn, slice_id: int, count: int) -> None:
     txn.put(keys.slice_refs(slice_id), codec.encode_counter(further_owners(txn, slice_id) + count))
 
 
-def regain(txn: WriteTxn, slice_refs: Iterable[Held], inline: Mapping[int, bytes]) -> None:
+def regain(txn: WriteTxn, slice_refs: Iterable[SliceRef], inline: Mapping[int, bytes]) -> None:
     """Add a record as an owner of slices that may have lost their last owner in the meantime.
 
     A freed slice is restored: it is taken off the delete queue, without its digests, or if it is inline, its data is rewritten
@@ -64,7 +64,7 @@ def regain(txn: WriteTxn, slice_refs: Iterable[Held], inline: Mapping[int, bytes
             txn.delete(keys.pending_deletion(ref.slice))
 
 
-def is_freed(txn: ReadTxn, ref: Held) -> bool:
+def is_freed(txn: ReadTxn, ref: SliceRef) -> bool:
     """Whether a slice has lost its last owner. The answer is valid only until the slice leaves the delete queue."""
     return txn.get(keys.inline(ref.slice)) is None if ref.inline else txn.get(keys.pending_deletion(ref.slice)) is not None
 
@@ -75,7 +75,7 @@ def further_owners(txn: ReadTxn, slice_id: int) -> int:
     return 0 if value is None else codec.decode_counter(value)
 
 
-def release(txn: WriteTxn, ctx: Context, volume: int, slice_refs: Iterable[Held]) -> int:
+def release(txn: WriteTxn, ctx: Context, volume: int, slice_refs: Iterable[SliceRef]) -> int:
     """Remove a record as an owner of these slices, and free those without another owner. Returns how many went to the delete
     queue."""
     queued = 0

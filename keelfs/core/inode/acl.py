@@ -107,7 +107,7 @@ def require_valid(acl: Acl) -> None:
         raise FsError(errno.EINVAL, "an ACL with named entries must have a mask")
 
 
-def says_more(acl: Acl) -> bool:
+def is_extended(acl: Acl) -> bool:
     """Whether the ACL grants something that a mode cannot express."""
     return any(entry.tag not in _SHIFT for entry in acl)
 
@@ -135,7 +135,7 @@ def inherit(default: Acl, mode: int) -> Inherited:
             for entry, shift in _with_shifts(default)
         ]
     )
-    return Inherited(mode & ~0o777 | mode_bits(masked), masked if says_more(masked) else None)
+    return Inherited(mode & ~0o777 | mode_bits(masked), masked if is_extended(masked) else None)
 
 
 def _with_shifts(acl: Acl) -> list[tuple[AclEntry, int | None]]:

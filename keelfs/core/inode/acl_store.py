@@ -4,7 +4,7 @@ So a tree on which `setfacl -R` set one ACL stores it once, not a million times.
 references. A value is found by a digest of its bytes and its volume's number. It is deleted with its last reference, and its
 number is not reused. Volumes share no ACLs, so that each volume can be mirrored without the others (volumes.py).
 
-`number_of` only reads, so that an operation can check before it writes; `use` and `disuse` write.
+`number_of` only reads, so that an operation can check before it writes; `use` and `release` write.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 
 from keelfs.core import codec, keys, numbers
-from keelfs.core.codec import KeptAcl
+from keelfs.core.codec import AclRecord
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl
 from keelfs.core.inode.acl import Acl
@@ -20,7 +20,7 @@ from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 
-def kept(txn: ReadTxn, number: int) -> KeptAcl:
+def load_record(txn: ReadTxn, number: int) -> AclRecord:
     """Return the stored record of an ACL. Raises CorruptState if it is missing."""
     value = txn.get(keys.acl(number))
     if value is None:
@@ -30,7 +30,7 @@ def kept(txn: ReadTxn, number: int) -> KeptAcl:
 
 def load(txn: ReadTxn, number: int) -> Acl:
     try:
-        return acl.decode(kept(txn, number).value)
+        return acl.decode(load_record(txn, number).value)
     except FsError as error:
         raise CorruptState(f"ACL {number}: {error}") from error
 
@@ -59,9 +59,9 @@ def use(txn: WriteTxn, volume: int, value: bytes) -> int:
     return number
 
 
-def disuse(txn: WriteTxn, number: int) -> None:
+def release(txn: WriteTxn, number: int) -> None:
     """Drop a reference. The last one deletes the value."""
-    volume, uses, value = kept(txn, number)
+    volume, uses, value = load_record(txn, number)
     if uses > 1:
         txn.put(keys.acl(number), codec.encode_acl(volume, uses - 1, value))
     else:
@@ -71,16 +71,16 @@ def disuse(txn: WriteTxn, number: int) -> None:
 
 def change_mode(txn: WriteTxn, number: int, mode: int) -> int:
     """Apply a chmod to an inode's access ACL. Returns the number of the ACL that replaces it."""
-    new_number = use(txn, kept(txn, number).volume, acl.encode(acl.with_mode(load(txn, number), mode)))
-    disuse(txn, number)
+    new_number = use(txn, load_record(txn, number).volume, acl.encode(acl.with_mode(load(txn, number), mode)))
+    release(txn, number)
     return new_number
 
 
-def disuse_all(txn: WriteTxn, inode: Inode) -> None:
+def release_all(txn: WriteTxn, inode: Inode) -> None:
     """Drop the references of both of the inode's ACLs."""
     for number in (inode.acl, inode.default_acl):
         if number:
-            disuse(txn, number)
+            release(txn, number)
 
 
 def digest(volume: int, value: bytes) -> bytes:

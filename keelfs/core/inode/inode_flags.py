@@ -49,13 +49,12 @@ def require_unprotected(inode: Inode) -> None:
     """Raise EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times,
     extended attributes and names."""
     if inode.flags & (PRIVILEGED | TRASH):
-        reason = (
-            "immutable"
-            if inode.flags & IMMUTABLE
-            else "append-only"
-            if inode.flags & APPEND
-            else "an internal directory of the trash"
-        )
+        if inode.flags & IMMUTABLE:
+            reason = "immutable"
+        elif inode.flags & APPEND:
+            reason = "append-only"
+        else:
+            reason = "an internal directory of the trash"
         raise FsError(errno.EPERM, f"inode {inode.ino} is {reason}")
 
 

@@ -36,7 +36,7 @@ ANY: Final = b"system.keel.has_junctions"
 class AtJunction(FsError):
     """A path from a volume's root ends at a junction, or crosses one.
 
-    `told` describes the junction in machine-readable form (Junction in client/volume_url.py).
+    `encoded` describes the junction in machine-readable form (Junction in client/volume_url.py).
     """
 
     def __init__(self, txn: ReadTxn, junction: Inode, path: bytes) -> None:
@@ -44,7 +44,7 @@ class AtJunction(FsError):
         name = target(txn, junction.ino)
         path_text = path.decode("utf-8", "backslashreplace")
         super().__init__(errno.EXDEV, f"{path_text!r} in volume {volume!r} is a junction; use a URL of volume {name!r}")
-        self.told = f"{volume}/{name}/{path.hex()}"
+        self.encoded = f"{volume}/{name}/{path.hex()}"
 
 
 def target(txn: ReadTxn, ino: int) -> str:

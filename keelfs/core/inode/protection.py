@@ -98,7 +98,7 @@ class Permissions(NamedTuple):
         return AclEntry(USER_OBJ, self.mode >> 6 & 7), AclEntry(GROUP_OBJ, self.mode >> 3 & 7), AclEntry(OTHER, self.mode & 7)
 
     def with_entries(self, entries: Acl) -> Permissions:
-        access = acl.encode(entries) if acl.says_more(entries) else b""
+        access = acl.encode(entries) if acl.is_extended(entries) else b""
         return self._replace(mode=self.mode & ~0o777 | acl.mode_bits(entries), access=access)
 
     def inherited(self, uid: int, gid: int, mode: int, umask: int) -> Permissions:
@@ -185,7 +185,7 @@ class Permissions(NamedTuple):
 CLOSED: Final = Permissions(0, 0, stat.S_IFDIR | 0o700)
 
 
-def barriers_left(above_source: Iterable[Permissions], above_copy: Sequence[Permissions], uid: int) -> list[Permissions]:
+def lost_barriers(above_source: Iterable[Permissions], above_copy: Sequence[Permissions], uid: int) -> list[Permissions]:
     """Return the barriers that no longer protect a copy which the user `uid` makes.
 
     `above_source` and `above_copy` exclude the common ancestors. A barrier above the source is omitted if a directory above the

@@ -67,7 +67,7 @@ def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None
         require_root(cred, f"{space.decode()}* attributes")
 
 
-def require_sight(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
+def require_readable(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
     """Check that `cred` may read attributes of this namespace.
 
     Raises ENODATA if their existence is hidden from the caller, and EACCES if the caller lacks read permission.

@@ -14,7 +14,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.inode import usage
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
@@ -46,7 +46,7 @@ class SubtreeSums(NamedTuple):
         return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
 
 
-def below(state: State) -> SubtreeSums:
+def subtree_sums(state: State) -> SubtreeSums:
     """Recount the usage below every directory. Directories in a cycle get only a partial sum."""
     table = state.inodes
     column, rows = state.workspace.column, len(table)
@@ -55,7 +55,7 @@ def below(state: State) -> SubtreeSums:
     state.run("counting usage", partial(_count_entries, state, sums, linked), state.ranges(keys.DENTRY))
     for record, _ in groupby(linked):  # the bytes of a file with several names in a directory count once
         parent_row, row = divmod(record, 1 << 64)
-        sums.bytes[parent_row] += due(state, row, table.number[parent_row])
+        sums.bytes[parent_row] += expected_charge(state, row, table.number[parent_row])
     pending = column("I", rows)  # a sum is final at 0: one count per subdirectory, and one for the directory's own visit
     for row in table.rows_of(DIRECTORY):
         pending[row] += 1
@@ -105,7 +105,7 @@ def _count_entries(state: State, sums: SubtreeSums, linked: Sorted, directories:
             sums.bytes[parent_row], sums.files[parent_row], sums.dirs[parent_row] = size, files, dirs
 
 
-def due(state: State, row: int, parent: int) -> int:
+def expected_charge(state: State, row: int, parent: int) -> int:
     """Return the bytes that a directory should be charged for a hard-linked file.
 
     This is the file's current charge or, while the file has a backlog, the amount recorded in its link key.
@@ -119,7 +119,7 @@ def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
     """Yield (key, correct bytes) for each link key that records a wrong charge."""
     for key, value in state.pairs(keys.LINK):
         row = state.inodes.find(keys.number_at(key))
-        if row != NOWHERE and (size := due(state, row, keys.number_at(key, 9))) != codec.decode_names(value).bytes:
+        if row != NOWHERE and (size := expected_charge(state, row, keys.number_at(key, 9))) != codec.decode_names(value).bytes:
             yield key, size
 
 
@@ -151,7 +151,7 @@ def low_heights(state: State) -> Iterator[int]:
 
 def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
     table = state.inodes
-    sums = below(state)
+    sums = subtree_sums(state)
     account_count = 0
     for key, value in state.pairs(keys.TREE):
         ino, account = keys.number_at(key), codec.decode_account(value)
@@ -218,6 +218,6 @@ def owner_name(key: bytes) -> str:
     return f"{kind} {keys.short_at(key, 6)} of volume {keys.short_at(key, 1)}"
 
 
-def _grace(name: str, account: KeptAccount) -> Iterator[Violation]:
+def _grace(name: str, account: AccountRecord) -> Iterator[Violation]:
     if usage.exceeds_soft(account.limits, account.bytes, account.files + account.dirs) != bool(account.since_ns):
         yield Violation(29, f"{name} exceeds its soft limits since {account.since_ns}: {account}")

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAcl
+from keelfs.core.codec import AclRecord
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
@@ -30,7 +30,7 @@ def check(state: State) -> Iterator[Violation]:
     yield from _check_acls(state, acls, use_counts)
 
 
-def _inodes(state: State, acls: dict[int, KeptAcl], uses: Sorted, part: InodeRange) -> Iterator[Violation]:
+def _inodes(state: State, acls: dict[int, AclRecord], uses: Sorted, part: InodeRange) -> Iterator[Violation]:
     cursor = _XattrCursor(state, acls, part.numbers)
     with uses.adding() as add:
         for inode in state.each_inode(part.numbers):
@@ -38,7 +38,7 @@ def _inodes(state: State, acls: dict[int, KeptAcl], uses: Sorted, part: InodeRan
             if inode.acl or inode.default_acl:
                 for number in filter(None, (inode.acl, inode.default_acl)):
                     add(number)
-                yield from _inodes_acls(inode, acls)
+                yield from _check_inode_acls(inode, acls)
     yield from cursor.strays(None)
 
 
@@ -60,7 +60,7 @@ def _symlinks(state: State) -> Iterator[Violation]:
 class _XattrCursor:
     """A cursor over the extended attributes, which advances in step with the scan of the inodes."""
 
-    def __init__(self, state: State, acls: dict[int, KeptAcl], numbers: range) -> None:
+    def __init__(self, state: State, acls: dict[int, AclRecord], numbers: range) -> None:
         self._acl_bytes = {number: len(record.value) for number, record in acls.items()}
         self._pairs = state.pairs(keys.XATTR, numbers)
         self._next = next(self._pairs, None)
@@ -89,7 +89,7 @@ class _XattrCursor:
             self._next = next(self._pairs, None)
 
 
-def _inodes_acls(inode: Inode, acls: dict[int, KeptAcl]) -> Iterator[Violation]:
+def _check_inode_acls(inode: Inode, acls: dict[int, AclRecord]) -> Iterator[Violation]:
     if (inode.default_acl and not inode.is_dir) or (inode.acl and inode.is_symlink):
         yield Violation(
             24, f"inode {inode.ino} of mode {inode.mode:o} has ACLs {inode.acl} and {inode.default_acl}", ino=inode.ino
@@ -106,11 +106,11 @@ def _inodes_acls(inode: Inode, acls: dict[int, KeptAcl]) -> Iterator[Violation]:
         return
     with contextlib.suppress(FsError):  # another invariant reports this
         entries = acl.decode(record.value)
-        if not acl.says_more(entries) or acl.mode_bits(entries) != inode.mode & 0o777:
+        if not acl.is_extended(entries) or acl.mode_bits(entries) != inode.mode & 0o777:
             yield Violation(23, f"inode {inode.ino} has mode {inode.mode:o} and ACL {entries}", ino=inode.ino)
 
 
-def _check_acls(state: State, acls: dict[int, KeptAcl], use_counts: Counter[int]) -> Iterator[Violation]:
+def _check_acls(state: State, acls: dict[int, AclRecord], use_counts: Counter[int]) -> Iterator[Violation]:
     by_digest = {key[1:]: codec.decode_counter(value) for key, value in state.pairs(keys.ACL_NUMBER)}
     for number in sorted(use_counts.keys() | acls.keys()):
         record = acls.get(number)

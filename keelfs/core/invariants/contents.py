@@ -13,7 +13,7 @@ from functools import partial
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
-from keelfs.core.invariants.numbers import above
+from keelfs.core.invariants.numbers import check_counter
 from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.state import ALL, InodeRange, State, Violation, ranges
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
@@ -141,7 +141,8 @@ def _slices(state: State, references: Sorted, numbers: range) -> Iterator[Violat
             yield Violation(12, f"slice {number} of inode {ino} has another size or kind elsewhere", ino=ino)
         stored_count = codec.decode_counter(further.take()) if further.number == number else None
         if owners != 1 + (stored_count or 0) or stored_count == 0:
-            yield Violation(12, f"slice {number} has {owners} owners, but its count says {1 + (stored_count or 0)}", ino=ino)
+            text = f"slice {number} has {owners} owners, but an invalid count of {stored_count or 0} additional owners"
+            yield Violation(12, text, ino=ino)
         if queued.number == number:
             yield Violation(12, f"slice {number} is in use by inode {ino} and in the delete queue", ino=ino)
         if digests.number == number and not is_inline:  # digests of an inline slice are reported as strays later
@@ -182,8 +183,8 @@ def _counters(state: State, references: Sorted) -> Iterator[Violation]:
         if not number >> ORIGIN_SHIFT:
             highest_local = max(highest_local, number)
         highest = max(highest, number)
-    yield from above(state, keys.NEXT_SLICE, highest_local)
-    yield from above(state, keys.NEXT_ORIGIN, highest >> ORIGIN_SHIFT)
+    yield from check_counter(state, keys.NEXT_SLICE, highest_local)
+    yield from check_counter(state, keys.NEXT_ORIGIN, highest >> ORIGIN_SHIFT)
 
 
 class _Cursor:

@@ -111,7 +111,7 @@ def _files(state: State, names: _Names, part: InodeRange) -> Iterator[Violation]
 
 def _directories(state: State, names: _Names) -> Iterator[Violation]:
     table = state.inodes
-    roots = state.unnamed_tops
+    roots = state.unnamed_roots
     visited = state.workspace.column("B", len(table))
     for row in table.rows_of(DIRECTORY):
         ino, count, subdirs, parent = table.number[row], names.count[row], names.subdirs[row], table.parent[row]

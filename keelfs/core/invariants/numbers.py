@@ -18,10 +18,10 @@ def check(state: State) -> Iterator[Violation]:
     highest_reserved = max((load.first_ino + load.nodes_max - 1 for load in loads), default=0)
     highest_reserved = max(highest_reserved, max((keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)), default=0))
     highest = max(table.number[-1] if table else 0, spans[-1][1] if spans else 0, highest_reserved)
-    yield from above(state, keys.NEXT_INO, highest)
-    yield from above(state, keys.NEXT_SESSION, max(state.sessions, default=0))
-    yield from above(state, keys.NEXT_VOLUME, max(state.volumes, default=0))
-    yield from above(state, keys.NEXT_ACL, max((keys.number_at(key) for key, _ in state.pairs(keys.ACL)), default=0))
+    yield from check_counter(state, keys.NEXT_INO, highest)
+    yield from check_counter(state, keys.NEXT_SESSION, max(state.sessions, default=0))
+    yield from check_counter(state, keys.NEXT_VOLUME, max(state.volumes, default=0))
+    yield from check_counter(state, keys.NEXT_ACL, max((keys.number_at(key) for key, _ in state.pairs(keys.ACL)), default=0))
     for key, _ in state.pairs(keys.COUNTER):
         if key not in keys.FIRST_NUMBER:
             yield Violation(15, f"counter {key!r} is not known")
@@ -29,7 +29,7 @@ def check(state: State) -> Iterator[Violation]:
     yield from _slice_allocations(state)
 
 
-def above(state: State, key: bytes, highest: int) -> Iterator[Violation]:
+def check_counter(state: State, key: bytes, highest: int) -> Iterator[Violation]:
     """Check that the counter is above the highest assigned number (0: none)."""
     value = state.get(key)
     next_number = keys.FIRST_NUMBER[key] if value is None else codec.decode_counter(value)
@@ -56,7 +56,7 @@ def _inode_allocations(
 def _slice_allocations(state: State) -> Iterator[Violation]:
     allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
     spans = sorted(span for ranges in allocations.values() for span in ranges)
-    yield from above(state, keys.NEXT_SLICE, spans[-1][1] if spans else 0)
+    yield from check_counter(state, keys.NEXT_SLICE, spans[-1][1] if spans else 0)
     for before, after in pairwise(spans):
         if before[1] >= after[0]:
             yield Violation(36, f"slice numbers {before} and {after} are allocated twice")

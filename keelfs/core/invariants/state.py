@@ -86,7 +86,7 @@ class State:
         }
 
     @property
-    def unnamed_tops(self) -> set[int]:
+    def unnamed_roots(self) -> set[int]:
         """The inodes that need no entry: the roots of volumes, of trees that are being removed, and of unfinished clones."""
         return {volume.root for volume in self.volumes.values()} | self.detached | {clone.first for clone in self.clones}
 

@@ -25,4 +25,4 @@ def check(state: State) -> Iterator[Violation]:
     successor, promotion = succession.decode(fence), succession.decode(epoch)
     if successor.epoch <= promotion.epoch:
         text = f"cluster {successor.cluster} was promoted in epoch {successor.epoch}"
-        yield Violation(41, f"{text}, and this one owns its data since {promotion.epoch}")
+        yield Violation(41, f"{text}, and this one has owned its data since epoch {promotion.epoch}")

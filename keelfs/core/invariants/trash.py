@@ -82,5 +82,5 @@ def _detached(state: State) -> Iterator[Violation]:
     unnamed = {table.number[row] for row in table.rows_of(DIRECTORY) if table.nlink[row] and not table.parent[row]}
     for ino in sorted(listed - unnamed):
         yield Violation(35, f"inode {ino} is listed as a tree under removal, and is not one", ino=ino)
-    for ino in sorted(unnamed - state.unnamed_tops):
+    for ino in sorted(unnamed - state.unnamed_roots):
         yield Violation(35, f"directory {ino} has no name, and is not listed as a tree that is being removed", ino=ino)

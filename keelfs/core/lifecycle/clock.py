@@ -75,9 +75,8 @@ def note(txn: WriteTxn, volume: int, steady_ns: int, wall_ns: int) -> None:
         # Merge the two adjacent steps with the closest offsets. The lower offset is safe for both periods. The last step is
         # never merged, because every following entry would then record it again.
         closest = min(range(len(steps) - 2), key=lambda i: abs(steps[i].ahead_ns - steps[i + 1].ahead_ns))
-        steps[closest : closest + 2] = [
-            ClockStep(steps[closest].since_ns, min(steps[closest].ahead_ns, steps[closest + 1].ahead_ns))
-        ]
+        earlier, later = steps[closest], steps[closest + 1]
+        steps[closest : closest + 2] = [ClockStep(earlier.since_ns, min(earlier.ahead_ns, later.ahead_ns))]
     txn.put(keys.clock_steps(volume), _encode(steps))
 
 

@@ -29,7 +29,7 @@ from keelfs.core.lifecycle import rules, series, units, walk
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.rules import DirectoryPolicy, PolicyRule
 from keelfs.core.lifecycle.selection import FileMatcher
-from keelfs.core.lifecycle.series import Kept, OnRefusal, Refusal, Superseded
+from keelfs.core.lifecycle.series import KeepReason, OnRefusal, Refusal, Superseded
 from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
@@ -82,7 +82,7 @@ def due(
     below: tuple[bytes, ...] = (),
     enters: Callable[[Inode], bool] = lambda _: True,
     on_refusal: OnRefusal = lambda entry, reason: None,
-    kept: Counter[Kept] | None = None,
+    kept: Counter[KeepReason] | None = None,
 ) -> Iterator[DueEntry | None]:
     """Yield the entries below a directory for which a rule of `policy` is due. The policy need not be set yet.
 
@@ -95,11 +95,11 @@ def due(
     """
     if not policy.rules:
         return
-    judge = _Judge(txn, policy, cutoffs, directory.volume, on_refusal, Counter() if kept is None else kept)
+    evaluator = _RuleEvaluator(txn, policy, cutoffs, directory.volume, on_refusal, Counter() if kept is None else kept)
     unmatched: dict[int, _Verdict] = {
         index: _Standing.UNMATCHED for index, rule in enumerate(policy.rules) if rule.keep is not None
     }
-    levels = [(yield from judge.level(walk.top(txn, directory), unmatched, set()))]
+    levels = [(yield from evaluator.level(walk.top(txn, directory), unmatched, set()))]
     while levels:
         entry = next(levels[-1].entries, None)
         if entry is None:
@@ -108,20 +108,20 @@ def due(
         elif len(levels) <= len(below) and entry.name != below[len(levels) - 1]:
             yield None
         elif not entry.inode.is_dir:
-            yield judge.due_for(entry, judge.verdicts(levels[-1], entry))
+            yield evaluator.due_for(entry, evaluator.verdicts(levels[-1], entry))
         else:
             is_covered = rules.of(txn, entry.inode) is None and len(levels) < len(ancestors.LEVELS)
             should_enter = is_covered and (len(levels) <= len(below) or enters(entry.inode))
             if should_enter and (subdirectory := walk.enter(txn, entry)) is not None:
-                verdicts = judge.verdicts(levels[-1], entry)
-                removal = judge.due_for(entry, verdicts)
+                verdicts = evaluator.verdicts(levels[-1], entry)
+                removal = evaluator.due_for(entry, verdicts)
                 yield removal
                 if removal is None:
-                    levels.append((yield from judge.level(subdirectory, verdicts, levels[-1].linked)))
+                    levels.append((yield from evaluator.level(subdirectory, verdicts, levels[-1].linked)))
             yield None
 
 
-class _Judge:
+class _RuleEvaluator:
     """Applies the rules of one policy to entries."""
 
     def __init__(
@@ -131,7 +131,7 @@ class _Judge:
         cutoffs: Cutoffs,
         volume: int,
         on_refusal: OnRefusal,
-        kept_counts: Counter[Kept],
+        kept_counts: Counter[KeepReason],
     ) -> None:
         self._kept_counts = kept_counts
         self._cutoffs = cutoffs
@@ -160,13 +160,12 @@ class _Judge:
                     continue
                 unit, name = verdict.unit, verdict.unit.top.name
                 if name in level.linked or directory.name + b"/" + name in linked_above:
-                    kept_counts[Kept.LINKED] += 1
+                    kept_counts[KeepReason.LINKED] += 1
                     continue
                 level.superseded[index][name] = verdict
                 if not unit.is_old(rule.selection, self._cutoffs):
-                    kept_counts[
-                        Kept.READ if unit.is_old(rule.selection, self._cutoffs, counts_reads=False) else Kept.CHANGED
-                    ] += 1
+                    only_read = unit.is_old(rule.selection, self._cutoffs, counts_reads=False)
+                    kept_counts[KeepReason.READ if only_read else KeepReason.CHANGED] += 1
         return level
 
     def _survey(

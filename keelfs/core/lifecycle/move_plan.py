@@ -161,14 +161,14 @@ class MovePlan:
         for key, value in Paged(self._txn).scan(keys.chunks(entry.inode.ino)):
             for slice_id, size in extents.in_objects(value):
                 yield
-                if self.present(slice_id).name == file.target.name:
+                if self.current_class(slice_id).name == file.target.name:
                     continue
                 length = sum(end - start for start, end in extents.used_ranges(value, slice_id)) // (entry.inode.nlink or 1)
                 self._add(slice_id, size, DueChunk(file, key, length))
                 while self.chunks > self._chunks_max:
                     yield from self._halve()
 
-    def present(self, slice_id: int) -> PricedClass:
+    def current_class(self, slice_id: int) -> PricedClass:
         """Return a slice's current class according to the state."""
         return self.classes.named(slice_classes.class_of(self._txn, slice_id))
 
@@ -186,11 +186,11 @@ class MovePlan:
         versions = (value for key in shares for _, value in self._txn.scan(keys.versions(key)))
         candidates = islice(versions, OWNERS_MAX if owners > len(shares) else 0)
         saved_owners = sum(extents.holds(history.saved_value(value) or extents.EMPTY, move.slice) for value in candidates)
-        return self._unfit(move) if len(shares) + saved_owners == owners else NotMoved.SHARED
+        return self._reason_to_skip(move) if len(shares) + saved_owners == owners else NotMoved.SHARED
 
-    def pays(self, move: PlannedMove, stored_part: float = 1.0) -> bool:
+    def saves_money(self, move: PlannedMove, stored_part: float = 1.0) -> bool:
         """Whether a move saves more than it costs. `stored_part` is the ratio of compressed to uncompressed size."""
-        present, target, months = self.present(move.slice), move.target, move.days_left / _MONTH_DAYS
+        present, target, months = self.current_class(move.slice), move.target, move.days_left / _MONTH_DAYS
 
         def gain(size: int) -> float:
             size = int(size * stored_part)
@@ -218,7 +218,7 @@ class MovePlan:
             if tally.left_bytes[NotMoved.CHANGING]:
                 tally.failure = tally.failure or failure
 
-    def waits_for(self, reason: NotMoved) -> None:
+    def set_wait_reason(self, reason: NotMoved) -> None:
         """Record in all tallies why the planned moves are waiting."""
         for tally in self._tallies:
             tally.waiting = reason
@@ -227,7 +227,7 @@ class MovePlan:
         name = (chunk.key, chunk.file.entry.directory.inode.ino, chunk.file.entry.cookie)
         tally = chunk.file.tally
         is_crowded = (1 + slices.further_owners(self._txn, slice_id)) * chunk.file.entry.inode.nlink > OWNERS_MAX
-        reason = NotMoved.CROWDED if is_crowded else self._unfit(PlannedMove(slice_id, size, {name: chunk}))
+        reason = NotMoved.CROWDED if is_crowded else self._reason_to_skip(PlannedMove(slice_id, size, {name: chunk}))
         if reason or not self._is_sampled(slice_id):
             tally.left_bytes[reason or NotMoved.TOO_MANY] += chunk.length
             if reason is NotMoved.NO_CLASS:
@@ -237,9 +237,9 @@ class MovePlan:
             self.chunks += 1
             tally.planned_bytes += chunk.length
 
-    def _unfit(self, move: PlannedMove) -> NotMoved | None:
+    def _reason_to_skip(self, move: PlannedMove) -> NotMoved | None:
         """Return the reason why a slice should not move regardless of its other owners, or None."""
-        present, target = self.present(move.slice), move.target
+        present, target = self.current_class(move.slice), move.target
         record = slice_classes.find(self._txn, move.slice)
         since_ns = record.since_ns if record else 0
         # A record with the default class marks a recall. The mover also writes one if the store shows that a move is useless,
@@ -252,7 +252,7 @@ class MovePlan:
             NotMoved.IMMUTABLE: target.is_archive
             and any(chunk.file.entry.inode.flags & IMMUTABLE for chunk in move.chunks.values()),
             NotMoved.EXPIRES: move.days_left < target.minimum_days,
-            NotMoved.NO_SAVING: not self.pays(move),
+            NotMoved.NO_SAVING: not self.saves_money(move),
             NotMoved.RECALLED: recalled_ns
             and any(recalled_ns >= chunk.file.recalled_before_ns for chunk in move.chunks.values()),
             NotMoved.TOO_SOON: present.minimum_days

@@ -17,7 +17,7 @@ def of_volume(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[int]:
     return (keys.number_at(key, 5) for key, _ in Paged(txn).scan(keys.policies(volume), keys.policy(volume, after)))
 
 
-def live_above(txn: ReadTxn, volume: int, directory: int) -> list[int]:
+def live_ancestors(txn: ReadTxn, volume: int, directory: int) -> list[int]:
     """Return a directory and its ancestors, or [] if it is removed or in the trash, where no policy applies."""
     record = txn.get(keys.volume(volume))
     if record is None or txn.get(keys.tree(directory)) is None:
@@ -28,7 +28,7 @@ def live_above(txn: ReadTxn, volume: int, directory: int) -> list[int]:
 
 def nearest(txn: ReadTxn, volume: int, directory: int) -> int:
     """Return the directory whose policy applies in `directory`, or 0 if none does."""
-    return next((ino for ino in live_above(txn, volume, directory) if txn.get(keys.policy(volume, ino)) is not None), 0)
+    return next((ino for ino in live_ancestors(txn, volume, directory) if txn.get(keys.policy(volume, ino)) is not None), 0)
 
 
 def policy_in(txn: ReadTxn, volume: int, directory: int) -> rules.DirectoryPolicy | None:

@@ -56,7 +56,7 @@ class Refusal(enum.StrEnum):
     TOO_MANY = f"its directory has more than {NAMES_MAX} matching names and link targets; remove some, or narrow name="
 
 
-class Kept(enum.StrEnum):
+class KeepReason(enum.StrEnum):
     """Why a rule keeps a unit beyond its N. Commands print these values."""
 
     CHANGED = "changed too recently"
@@ -82,7 +82,7 @@ class _Name(NamedTuple):
 
 
 def superseded(
-    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal, kept_counts: Counter[Kept]
+    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal, kept_counts: Counter[KeepReason]
 ) -> Iterator[Superseded | None]:
     """Yield the units of a directory that the rule does not keep, regardless of their age.
 
@@ -117,7 +117,7 @@ def superseded(
             surplus -= verdict is not None
             yield verdict
         if surplus > 0:
-            kept_counts[Kept.IN_DOUBT] += surplus
+            kept_counts[KeepReason.IN_DOUBT] += surplus
     for unit in (unit for members in unrelated.values() if len(members) > keep for unit in members):
         on_refusal(unit.top, Refusal.NO_SERIES)
         yield None

@@ -82,7 +82,7 @@ def has_any(txn: ReadTxn) -> bool:
     return next(iter(txn.scan(keys.SLICE_CLASS)), None) is not None
 
 
-def keep(txn: WriteTxn, volume: int, slice_id: int, name: str, now_ns: int) -> None:
+def record_new(txn: WriteTxn, volume: int, slice_id: int, name: str, now_ns: int) -> None:
     """Record the class of a new slice that is stored in objects. The default class and invalid names are ignored."""
     if CLASS_NAME.fullmatch(name):
         record(txn, volume, slice_id, name, now_ns)

@@ -37,7 +37,7 @@ class Unit:
         self.is_protected = False  # something in it must not be removed
         self.digest = b""  # differs after any change or recorded read
 
-    def afresh(self, txn: ReadTxn) -> Unit:
+    def reloaded(self, txn: ReadTxn) -> Unit:
         """Return a new, unmeasured Unit for the same entry, with its inode reloaded."""
         value = txn.get(keys.inode(ino := self.top.inode.ino))
         return Unit(self.top if value is None else self.top._replace(inode=codec.decode_inode(ino, value)))

@@ -403,8 +403,9 @@ class StoredLocks:
         return granted
 
     def rebuild(self, change: Callable[[LockSet], LockSet] = lambda locks: locks) -> list[Waiter]:
-        """Decode the set, apply `change`, and grant and return the unblocked requests. `change` may only remove locks and
-        requests.
+        """Decode the set, apply `change`, and grant and return the unblocked requests.
+
+        `change` may only remove locks and requests.
         """
         before = self.decoded()
         after, granted = change(before).granted()

@@ -17,8 +17,8 @@ committed so far.
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
 inline data, unless it is encrypted). No commit may leave more than SPILL_CHUNK_MAX inline bytes in a chunk (EOPNOTSUPP).
 
-EFBIG if a chunk would exceed its limits, so that it must be compacted first. E2BIG if the commit spans several chunks and is
-more work than about two full ones, so that they must be committed separately.
+EFBIG if a chunk would exceed its limits; the client must compact it first. E2BIG if the commit spans several chunks and is more
+work than about two full ones; the client must commit the chunks separately.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from keelfs.core import keys
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import digests, encoding, extents, slice_allocations
-from keelfs.core.data.extents import Held
+from keelfs.core.data.extents import SliceRef
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
 from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
@@ -65,7 +65,7 @@ class _Layout(NamedTuple):
     """The result of writing the slices: changed chunks, freed slices, inline data to store."""
 
     chunks: dict[int, bytes]
-    freed: list[Held]
+    freed: list[SliceRef]
     inline: dict[int, bytes]
     allocated: int
     size: int
@@ -108,7 +108,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         txn.put(keys.inline(slice_id), data)
     for new_slice in slices:
         if new_slice.digests and new_slice.slice and not (new_slice.joins or new_slice.data):
-            digests.keep(txn, inode.volume, new_slice.slice, new_slice.size, new_slice.digests)
+            digests.record(txn, inode.volume, new_slice.slice, new_slice.size, new_slice.digests)
             _record_class(txn, ctx, inode.volume, new_slice)
     slice_allocations.write(txn, pages)
     if shared_slices or layout.freed:
@@ -134,7 +134,7 @@ def write_whole(
         txn.put(keys.inline(data.slice), data.data)
     elif not data.joins:
         slice_allocations.require_in_store(settings, data.slice)
-        digests.keep(txn, volume, data.slice, data.size, data.digests)
+        digests.record(txn, volume, data.slice, data.size, data.digests)
         _record_class(txn, ctx, volume, data)
     value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
     txn.put(keys.chunk(ino, 0), value)
@@ -144,7 +144,7 @@ def write_whole(
 def _record_class(txn: WriteTxn, ctx: Context, volume: int, new_slice: NewSlice) -> None:
     """Record the class of a new slice. A class that is not allowed is ignored, because a refusal would lose the data."""
     if new_slice.storage_class and new_data.is_allowed(txn, volume, new_slice.storage_class):
-        slice_classes.keep(txn, volume, new_slice.slice, new_slice.storage_class, ctx.now_ns)
+        slice_classes.record_new(txn, volume, new_slice.slice, new_slice.storage_class, ctx.now_ns)
 
 
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
@@ -249,15 +249,15 @@ def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ..
     return tuple(moved)
 
 
-def _further_owners(old_chunks: dict[int, bytes], slices: Sequence[NewSlice]) -> list[Held]:
+def _further_owners(old_chunks: dict[int, bytes], slices: Sequence[NewSlice]) -> list[SliceRef]:
     """Return the slices that gain an owner, once for each new owning chunk. The first owner of a new slice is not counted."""
-    shared_slices: list[Held] = []
+    shared_slices: list[SliceRef] = []
     owned: set[int] = set()
     slices_by_chunk = {index: extents.numbers(value) for index, value in old_chunks.items()}
     for new_slice in {(new_slice.chunk, new_slice.slice): new_slice for new_slice in slices if new_slice.slice}.values():
         is_further = new_slice.slice not in slices_by_chunk[new_slice.chunk] if new_slice.joins else new_slice.slice in owned
         if is_further:
-            shared_slices.append(Held(new_slice.slice, new_slice.size, bool(new_slice.data)))
+            shared_slices.append(SliceRef(new_slice.slice, new_slice.size, bool(new_slice.data)))
         owned.add(new_slice.slice)
     return shared_slices
 
@@ -294,7 +294,7 @@ def _lay_out(old_chunks: dict[int, bytes], size: int, slices: Sequence[NewSlice]
         if new_slice.data:
             inline[new_slice.slice] = new_slice.data
     chunks: dict[int, bytes] = {}
-    freed: list[Held] = []
+    freed: list[SliceRef] = []
     allocated = 0
     for index, old in old_chunks.items():
         value, freed_in_chunk = extents.splice(old, *new_extents[index])

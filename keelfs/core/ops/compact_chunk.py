@@ -57,7 +57,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     else:
         contents.credit(txn, ctx, inode, growth)
     slice_allocations.write(txn, pages)
-    digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
+    digests.record(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)
     return Result(inode=update and update.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)

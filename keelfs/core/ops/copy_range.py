@@ -41,8 +41,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
     if op.ino == op.ino2 and abs(op.offset - op.offset2) < length:
         raise FsError(errno.EINVAL, "the ranges overlap")
     # Bound the work of one entry by the extents on both sides. A short copy is allowed: the caller continues after `count`.
-    length = ranges.reach(txn, source, op.offset, min(length, BYTES_MAX))
-    length = ranges.reach(txn, target, op.offset2, length)
+    length = ranges.step_length(txn, source, op.offset, min(length, BYTES_MAX))
+    length = ranges.step_length(txn, target, op.offset2, length)
     # Read before anything is replaced: source and target may be the same file.
     parts = ranges.read(txn, source, op.offset, length) if source.allocated else []
     if any(slice_classes.is_archived(txn, number) for number in {part.extent.slice for part in parts}):

@@ -86,13 +86,14 @@ def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
         return Result(count=len(schedules))
     numbers = list(islice(catalog.numbers(txn, op.volume), op.limit // _SNAPSHOT_WORK + 1))
     for number in numbers:
-        catalog.delete(txn, catalog.known(txn, op.volume, number), ctx.version)
+        catalog.delete(txn, catalog.load_known(txn, op.volume, number), ctx.version)
     return Result(count=len(numbers)) if numbers else removal.step(txn, ctx, op.volume, op.limit)
 
 
 def _empty(txn: WriteTxn, volume: Volume, remover: tree_removal.TreeRemoval) -> None:
-    """Do one step of emptying the volume's root and its detached trees. The root's progress is stored like a
-    detached tree's.
+    """Do one step of emptying the volume's root and its detached trees.
+
+    The progress in the root is stored in the same way as for a detached tree.
     """
     trails = dict(islice(tree_removal.of_volume(txn, volume.id), remover.left + 1))  # the root has the lowest number
     trail = remover.clear(load_known(txn, volume.root), trails.pop(volume.root, {}))

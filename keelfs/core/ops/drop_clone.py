@@ -22,7 +22,7 @@ def apply(txn: WriteTxn, ctx: Context, op: DropClone) -> Result:
     return Result(inode=drop(txn, ctx, key, codec.decode_clone(value)), count=1)
 
 
-def drop(txn: WriteTxn, ctx: Context, key: bytes, clone: codec.KeptClone) -> Inode | None:
+def drop(txn: WriteTxn, ctx: Context, key: bytes, clone: codec.CloneRecord) -> Inode | None:
     """Discard a copy. Returns the orphan if it is a file."""
     txn.delete(key)
     top = load_known(txn, clone.first)

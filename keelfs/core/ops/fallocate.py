@@ -50,7 +50,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Fallocate) -> Result:
         raise FsError(errno.EINVAL, "the range is empty")
     if op.offset + op.length > FILE_SIZE_MAX:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
-    length = op.length if op.mode in _SHIFTS else ranges.reach(txn, inode, op.offset, op.length)
+    length = op.length if op.mode in _SHIFTS else ranges.step_length(txn, inode, op.offset, op.length)
     size = mode.size(inode.size, op.offset, length)
     changes = mode.plan(txn, inode, op.offset, length)
     growth = sum(change.allocated for change in changes)

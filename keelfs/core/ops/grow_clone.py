@@ -14,7 +14,7 @@ import errno
 from typing import Final
 
 from keelfs.core import codec, keys, numbers
-from keelfs.core.codec import KeptClone
+from keelfs.core.codec import CloneRecord
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
 from keelfs.core.data.slices import is_freed, share
@@ -49,11 +49,11 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     return Result(count=step.used)
 
 
-def _new_clone(txn: ReadTxn, op: GrowClone) -> KeptClone:
+def _new_clone(txn: ReadTxn, op: GrowClone) -> CloneRecord:
     load_volume(txn, op.volume, loading=True)
     if not 0 < op.inodes_max <= NUMBERS_MAX or not op.pieces:
         raise FsError(errno.EINVAL, f"a copy must have 1 to {NUMBERS_MAX} inodes")
-    return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.inodes_max), op.inodes_max, 0)
+    return CloneRecord(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.inodes_max), op.inodes_max, 0)
 
 
 class _Step:
@@ -62,7 +62,7 @@ class _Step:
     `add` only writes to a buffer, so that an error discards the whole step. `finish` makes the changes that cannot be undone.
     """
 
-    def __init__(self, txn: WriteBuffer, ctx: Context, clone: KeptClone) -> None:
+    def __init__(self, txn: WriteBuffer, ctx: Context, clone: CloneRecord) -> None:
         self._txn = txn
         self._ctx = ctx
         self._clone = clone

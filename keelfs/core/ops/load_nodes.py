@@ -14,7 +14,7 @@ from keelfs.core import codec, keys
 from keelfs.core.codec import LoadRecord
 from keelfs.core.context import Context, load
 from keelfs.core.data import digests, extents, slices
-from keelfs.core.data.extents import Held
+from keelfs.core.data.extents import SliceRef
 from keelfs.core.entry import LoadNodes, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
@@ -42,7 +42,7 @@ from keelfs.core.model import (
     Limits,
 )
 from keelfs.core.naming import MAKE, require_name
-from keelfs.core.ops.set_quota import OWNERS, require_sound
+from keelfs.core.ops.set_quota import OWNERS, require_valid_limits
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.tree import directory, loaded_trash, trash
@@ -110,7 +110,8 @@ class _Batch:
         self._directory_limits: list[tuple[Inode, Limits]] = []
         self._owner_charges: list[tuple[Inode, Cost]] = []  # costs for the owners of these inodes
         self._directory_charges: list[tuple[int, Cost]] = []
-        # Inode -> (name, cookie); both are empty unless the entry is new.
+        # The trash entries to record: inode -> (name, cookie), or (b"", 0) for an entry that was loaded earlier and has
+        # changed.
         self._trash_entries: dict[int, tuple[bytes, int]] = {}
         self._extra_links = 0  # hard links beyond the first name of each file
         self._depths = {0: -1}  # by inode number; 0 is the parent of the root
@@ -134,7 +135,7 @@ class _Batch:
             inode = self._loaded_file(node.link)
             parent_dir = self._parent_of(node)
             if parent_dir.inode.flags & TRASH:
-                node = loaded_trash.fit(self._txn, self._ctx, self._load, parent_dir.inode, node, inode.ino)
+                node = loaded_trash.adapt_node(self._txn, self._ctx, self._load, parent_dir.inode, node, inode.ino)
             parent = self._add_entry(parent_dir, node, inode.ino, inode.mode >> 12)
             self._directory_charges.append((parent, directory.cost_to_gain(self._txn, self._ctx, inode, parent)))
             self._extra_links += 1
@@ -154,7 +155,7 @@ class _Batch:
             if kind not in OWNERS or number > DEFAULT_ID:
                 raise FsError(errno.EINVAL, f"there is no owner {number} of kind {kind}")
             if limits is not None:
-                require_sound(limits)
+                require_valid_limits(limits)
 
     def finish(self) -> None:
         """Store the changed directories and the progress of the load, once for the whole batch."""
@@ -198,7 +199,7 @@ class _Batch:
         if number:
             parent_dir = self._parent_of(node)
             if (node.flags | parent_dir.inode.flags) & TRASH:
-                node = loaded_trash.fit(txn, self._ctx, self._load, parent_dir.inode, node, ino)
+                node = loaded_trash.adapt_node(txn, self._ctx, self._load, parent_dir.inode, node, ino)
             if parent_dir.inode.flags & (TRASH | IMMUTABLE) == TRASH:
                 self._trash_entries[ino] = (node.name, parent_dir.cookie)
             parent = self._add_entry(parent_dir, node, ino, kind)
@@ -238,7 +239,7 @@ class _Batch:
         else:
             self._root = (load(self._txn, ino), inode)
         if node.limits is not None:
-            require_sound(node.limits)
+            require_valid_limits(node.limits)
             self._directory_limits.append((inode, node.limits))
         self._directories[number] = _Directory(inode)  # stored at the end
 
@@ -373,10 +374,10 @@ class _Batch:
         sizes = {extent.slice: extent.size for extent in extent_list if not extent.inline}
         for number, block_digests in chunk.digests:
             slice_id = self._map_slice(number)
-            digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), block_digests)
+            digests.record(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), block_digests)
         for number, name, since_ns in chunk.classes:
             if (slice_id := self._map_slice(number)) in sizes and slice_id != ZEROS:
-                slice_classes.keep(self._txn, self._volume, slice_id, name, since_ns)
+                slice_classes.record_new(self._txn, self._volume, slice_id, name, since_ns)
 
     def _has_chunks(self, ino: int, first: int) -> bool:
         """Whether an earlier record of the dump gave the file this chunk or a later one."""
@@ -412,11 +413,11 @@ class _Batch:
             raise FsError(errno.EINVAL, f"the dump does not say where slice {number} comes from")
         return origin << ORIGIN_SHIFT | number & _LOCAL_SLICE_MASK
 
-    def _own_slices(self, chunk: LoadedChunk, chunk_slices: list[Held], inline: dict[int, bytes]) -> None:
+    def _own_slices(self, chunk: LoadedChunk, chunk_slices: list[SliceRef], inline: dict[int, bytes]) -> None:
         """Make the chunk an owner of its slices. Data of new inline slices is taken out of `inline` and stored."""
         repeated_ids = {self._map_slice(number) for number in chunk.again}
         dump_numbers = {self._map_slice(number): number for number in inline}
-        shared: list[Held] = []
+        shared: list[SliceRef] = []
         for ref in chunk_slices:
             if ref.slice in repeated_ids:
                 shared.append(ref)
@@ -441,7 +442,7 @@ def _canonical_acl(node: LoadedNode, name: bytes, value: bytes) -> bytes:
     if name == acl.DEFAULT:
         fits = node.mode >> 12 == _DIR
     else:
-        fits = node.mode >> 12 != _LNK and acl.says_more(entries) and acl.mode_bits(entries) == node.mode & 0o777
+        fits = node.mode >> 12 != _LNK and acl.is_extended(entries) and acl.mode_bits(entries) == node.mode & 0o777
     if not fits:
         raise FsError(errno.EINVAL, f"an ACL does not match mode {node.mode:o}")
     return acl.encode(entries)

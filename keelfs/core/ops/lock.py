@@ -27,7 +27,7 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     """Take, change or release a lock."""
     if not ctx.session or (op.wait and not ctx.seq):
         raise FsError(errno.EINVAL, "a lock needs a session, and a request that waits needs a seq")
-    request = requested(ctx.session, op.owner, op.kind, op.type, op.first, op.last, op.pid)
+    request = parse_request(ctx.session, op.owner, op.kind, op.type, op.first, op.last, op.pid)
     inode = load_for(txn, ctx, op.ino)
     if not inode.is_reg:
         raise FsError(errno.EINVAL, f"inode {op.ino} is not a regular file, so the kernel handles its locks")
@@ -60,7 +60,7 @@ def _require_capacity(txn: ReadTxn, op: SetLock, after: StoredLocks) -> None:
         raise FsError(errno.ENOLCK, f"too many owners wait to turn a write lock on inode {ino} into a read lock")
 
 
-def requested(session: int, owner: int, kind: int, type_: int, first: int, last: int, pid: int) -> Lock:
+def parse_request(session: int, owner: int, kind: int, type_: int, first: int, last: int, pid: int) -> Lock:
     """Validate a client's request and return it as a Lock. A flock always covers the whole file. Raises EINVAL."""
     if kind == LOCK_FLOCK:
         first, last = 0, LAST

@@ -33,8 +33,9 @@ def unlink(run: OpenRun, op: Unlink) -> Result:
 def rmdir(run: OpenRun, op: RmDir) -> Result:
     """Remove an empty directory.
 
-    With `mark`, the directory must have that extended attribute, and its protection must be unchanged since its creation. The
-    creator is taken to be the directory's owner if the attribute's value ends with that " UID:GID", and else the caller.
+    With `mark`, the directory must have that extended attribute, and its permissions and settings must be unchanged since its
+    creation. If the attribute's value ends with the directory's " UID:GID", its owner counts as the creator; otherwise the
+    caller does.
     """
     parent, entry, inode = _find(run, op, RMDIR)
     if not inode.is_dir:
@@ -84,7 +85,7 @@ def remove_tree(run: OpenRun, op: RemoveTree) -> Result:
     if inode.is_dir:
         _require_tree_permission(run, op, parent, inode)
     has_other_links = inode.nlink > 1 and not inode.is_dir
-    use_trash = not (op.skip_trash or has_other_links) and trash.takes(run, parent)
+    use_trash = not (op.skip_trash or has_other_links) and trash.is_enabled_for(run, parent)
     trashed = trash.keep(run, inode, parent, op.name) if use_trash else None
     if trashed is None and inode.is_dir:
         detached = trash.Lost(tree_removal.detach(run.txn, run.ctx, inode))
@@ -120,5 +121,5 @@ def _require_tree_permission(run: OpenRun, op: RemoveTree, parent: OpenDirectory
         return
     if inode.uid != cred.uid:
         raise FsError(errno.EPERM, f"directory {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
-    if op.skip_trash or not trash.takes(run, parent):
+    if op.skip_trash or not trash.is_enabled_for(run, parent):
         raise FsError(errno.EPERM, "only root may delete a tree permanently this way; its owner can use rm -r")

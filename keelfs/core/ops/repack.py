@@ -17,7 +17,7 @@ from typing import Final
 
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import digests, extents, slice_allocations
-from keelfs.core.data.extents import Held
+from keelfs.core.data.extents import SliceRef
 from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
 from keelfs.core.entry import Repack, Result
@@ -49,10 +49,10 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
     slice_allocations.require_in_store(ctx.accounting.settings(changes[0][0].volume), op.slice)
     slice_allocations.write(txn, slice_allocations.prepare(txn, ctx.session, [SliceUse(op.slice)]))
-    digests.keep(txn, changes[0][0].volume, op.slice, op.size, op.digests)
-    share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
+    digests.record(txn, changes[0][0].volume, op.slice, op.size, op.digests)
+    share(txn, [SliceRef(op.slice, op.size, False)] * (len(changes) - 1))
     for inode, index, old, new in changes:
-        release(txn, ctx, inode.volume, extents.unheld(new, extents.slices(old)))
+        release(txn, ctx, inode.volume, extents.unreferenced(new, extents.slices(old)))
         if growth := extents.growth(index, old, new):  # can only be negative, when inline slices were replaced
             contents.credit(txn, ctx, load_for(txn, ctx, inode.ino), growth)
         put_chunk(txn, inode, index, new)

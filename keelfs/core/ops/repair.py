@@ -50,7 +50,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:
     for key, value in corrected_values:
         txn.put(key, value)
     if op.changes:
-        # Record the change in every volume, so that a new earlier backup is taken after the repair.
+        # Mark every volume as changed, so that each gets a new backup snapshot after the repair.
         for key, _ in list(txn.scan(keys.VOLUME)):
             with suppress(CorruptState):  # a damaged record is left for a later repair
                 catalog.note_untracked(txn, keys.short_at(key, 1), ctx.version)

@@ -4,7 +4,7 @@ Result: parts (the result of each step), inode (that of the last step that chang
 
 The steps have the same effect as single operations in one entry (tree/open_run.py). But the run takes all their inode numbers
 at once, and charges the accounts once for all new inodes that share a template. E2BIG if the steps are too much work together,
-so that the client must send fewer at a time.
+in which case the client must send fewer at a time.
 
 This module also has the rules of create_file, which needs a run's buffer. It combines an exclusive create, a commit of the
 data, a chown, a chmod and a utimens in one step.
@@ -77,7 +77,7 @@ class _BufferedRun(OpenRun):
             accounting.add_to_directory(prototype.parent, cost)
         self._uncharged.clear()
 
-    def require_small(self) -> None:
+    def check_work_limit(self) -> None:
         """Raise E2BIG if the steps so far exceed the work limit of a run."""
         accounts = self.ctx.accounting.accounts
         if accounts.walked + 2 * self.work > RUN_WORK_MAX or len(accounts.trees) > ancestors.REACH:
@@ -112,7 +112,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
             run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *other_fields)
         results.append(_STEPS[type(step)](run, step))
         if len(results) > 1:  # one step alone costs no more than the same operation outside a run
-            run.require_small()
+            run.check_work_limit()
     run.commit()
     changed_inodes = (
         result.inode for result in reversed(results) if result.inode is not None and result.inode.version == version

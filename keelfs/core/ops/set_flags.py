@@ -30,8 +30,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
         require_root(op.cred, "changing the immutable or append-only flag")
-    # Earlier backups exclude an inode with NODUMP, so clearing the flag would otherwise not count as a change since the last
-    # one.
+    # Backup snapshots exclude a directory with NODUMP, so they do not track its changes. Without this, clearing the flag would
+    # not cause a new backup.
     if catalog.marks(inode) & ~op.flags & NODUMP:
         catalog.note_untracked(txn, inode.volume, ctx.version)
     inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.ctime_ns(), version=ctx.version)

@@ -25,7 +25,7 @@ OWNERS: Final = {QUOTA_USER: keys.USER, QUOTA_GROUP: keys.GROUP}
 def apply(txn: WriteTxn, ctx: Context, op: SetQuota) -> Result:
     load_volume(txn, op.volume, loading=True)
     if op.limits is not None:
-        require_sound(op.limits)
+        require_valid_limits(op.limits)
     if op.kind == QUOTA_DIRECTORY:
         inode = load(txn, op.number)
         if inode.volume != op.volume or not inode.nlink:
@@ -40,7 +40,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetQuota) -> Result:
     return Result()
 
 
-def require_sound(limits: Limits) -> None:
+def require_valid_limits(limits: Limits) -> None:
     """Raise EINVAL for invalid limits."""
     if min(limits) < 0 or max(limits) > LIMIT_MAX or limits.grace_s > GRACE_MAX_S:
         raise FsError(errno.EINVAL, f"a limit must be from 0 to {LIMIT_MAX}, and a grace period at most {GRACE_MAX_S} s")

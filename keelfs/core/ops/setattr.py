@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 from keelfs.core import keys
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import extents
-from keelfs.core.data.extents import Held
-from keelfs.core.data.ranges import LAST_CHUNK, many_beyond_end, shrink_to
+from keelfs.core.data.extents import SliceRef
+from keelfs.core.data.ranges import LAST_CHUNK, batch_beyond_end, shrink_to
 from keelfs.core.data.slices import ChunkRun, chunk_runs, put_run, release
 from keelfs.core.entry import Result, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
@@ -65,7 +65,7 @@ class Cut(NamedTuple):
     """The effect of a truncation on the chunks of a file."""
 
     chunks: list[ChunkRun]
-    freed: list[Held]
+    freed: list[SliceRef]
     allocated: int
 
 
@@ -203,7 +203,7 @@ def _truncation_step(txn: ReadTxn, inode: Inode, target_size: int) -> tuple[int,
     """Plan one step of a truncation. Returns the size after it, what it cuts, and whether another must follow."""
     if target_size > inode.size or not inode.allocated:
         return target_size, Cut([], [], 0), False
-    if beyond := many_beyond_end(txn, inode):
+    if beyond := batch_beyond_end(txn, inode):
         return inode.size, _cut(beyond, 0, 0), True
     size = shrink_to(txn, inode, target_size)
     return size, _cut_to(txn, inode, size), size > target_size
@@ -223,7 +223,7 @@ def _cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
 def _cut(runs: Iterable[ChunkRun], first: int, keep: int) -> Cut:
     """Plan the removal of these chunks, except for the first `keep` bytes of the chunk with the index `first`."""
     chunks: list[ChunkRun] = []
-    freed: list[Held] = []
+    freed: list[SliceRef] = []
     allocated = 0
     for run in runs:
         dropped = run

@@ -42,8 +42,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     if expired:  # stop here, because the leader has not yet checked which files in these hours are open
         return Result(count=len(expired), arrivals=expired)
     trees = list(islice(tree_removal.of_volume(txn, op.volume), op.limit))
-    # Remove the smallest trees first. Otherwise a tenant's trees of a few huge files would pile up behind one of millions of
-    # inodes.
+    # Remove the smallest trees first. Otherwise a tenant's small trees with huge files would pile up behind a tree with
+    # millions of inodes.
     for ino, trail in sorted(trees, key=lambda tree: _inode_count(txn, tree[0])):
         if remover.left <= 0:
             break

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.inode import usage
 from keelfs.core.invariants import State, accounts
 from keelfs.core.invariants.inode_table import DIRECTORY
 from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
-_EMPTY: Final = KeptAccount(0, 0, 0, 0, None, 0, False)
+_EMPTY: Final = AccountRecord(0, 0, 0, 0, None, 0, False)
 
 
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
@@ -34,7 +34,7 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     table = state.inodes
     limited = set()
-    sums = accounts.below(state)
+    sums = accounts.subtree_sums(state)
     heights = _heights(state, sums)
     for key, _ in state.pairs(keys.TREE):
         if not table.is_living_directory(table.find(keys.number_at(key))):
@@ -73,11 +73,11 @@ def _heights(state: State, sums: accounts.SubtreeSums) -> dict[int, int]:
     return heights
 
 
-def _with_usage(account: KeptAccount, parent: int, cost: usage.Cost, planned: PlannedChanges) -> KeptAccount:
+def _with_usage(account: AccountRecord, parent: int, cost: usage.Cost, planned: PlannedChanges) -> AccountRecord:
     """The account with its actual usage. If that exceeds a soft limit, the grace period starts now."""
     exceeds = usage.exceeds_soft(account.limits, cost.bytes, cost.files + cost.dirs)
     since = (account.since_ns or now_of(planned)) if exceeds else 0
-    return KeptAccount(parent, *cost, account.limits, since, account.inherited, moved_ns=account.moved_ns)
+    return AccountRecord(parent, *cost, account.limits, since, account.inherited, moved_ns=account.moved_ns)
 
 
 def now_of(planned: PlannedChanges) -> int:

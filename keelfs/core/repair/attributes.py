@@ -78,7 +78,7 @@ def _repair_symlinks(planned: PlannedChanges, state: State, notes: RepairNotes) 
 
 
 def _valid_acls(planned: PlannedChanges, state: State, notes: RepairNotes) -> _Acls:
-    """Valid ACLs in canonical form, by number, with their volumes. Of duplicates, the first is kept."""
+    """Return the valid ACLs in canonical form, as (volume, entries) by number. Invalid ones are reported as lost."""
     acls: _Acls = {}
     for key, value in state.pairs(keys.ACL):
         try:
@@ -112,7 +112,7 @@ def _with_acls(inode: Inode, acls: _Acls, notes: RepairNotes) -> Inode:
         elif entries is None or inode.is_symlink:
             after = after._replace(acl=0)
         else:
-            number = number_of[inode.volume, entries] if acl.says_more(entries) else 0
+            number = number_of[inode.volume, entries] if acl.is_extended(entries) else 0
             after = after._replace(acl=number, mode=after.mode & ~0o777 | acl.mode_bits(entries))
     return after
 

@@ -79,9 +79,7 @@ def _majority_sizes(state: State) -> dict[int, int]:
 def _repair_inodes(
     planned: PlannedChanges, state: State, covered: Counter[int], sizes: dict[int, int], notes: RepairNotes
 ) -> None:
-    """Correct `allocated`, and extend the files that are shorter than their data. `sizes` maps these files to their
-    new size.
-    """
+    """Correct `allocated`, and extend the files that are shorter than their data to their new size in `sizes`."""
     for row, (ino, allocated) in enumerate(zip(state.inodes.number, state.inodes.allocated, strict=True)):
         if allocated != covered[ino] or ino in sizes:
             inode = planned.inode(ino)

@@ -123,7 +123,7 @@ def _correct_volumes(planned: PlannedChanges, state: State) -> None:
                 neighbor_volumes[parent_row][table.volume[row]] += 1
             if row in neighbor_volumes and table.mode[row] >> 12 == DIRECTORY:
                 neighbor_volumes[row][table.volume[parent_row]] += 1
-    roots = state.unnamed_tops
+    roots = state.unnamed_roots
     outliers = {row for row in suspects if table.number[row] not in roots and not neighbor_volumes[row][table.volume[row]]}
     for parent_row, row in pairs:
         wrong_row, other_row = (parent_row, row) if parent_row in outliers and row not in outliers else (row, parent_row)
@@ -166,7 +166,7 @@ def _is_taken(planned: PlannedChanges, parent: int, cookie: int, listing: bytes)
 
 
 def _break_cycles(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Remove the entry of each directory that is its own ancestor. A later stage moves it to lost+found."""
+    """Break each cycle of directories by removing one directory's entry. A later stage moves that directory to lost+found."""
     table = state.inodes
     seen = state.workspace.column("B", len(table))  # 1: on the current path, 2: done
     for start, mode in enumerate(table.mode):

@@ -33,7 +33,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             subdirs[parent_row] += kind == DIRECTORY
             if kind != DIRECTORY:
                 add_link(child << 64 | parent)
-    roots = state.unnamed_tops
+    roots = state.unnamed_roots
     for row, ino in enumerate(table.number):
         count = names[row]
         if table.mode[row] >> 12 == DIRECTORY:

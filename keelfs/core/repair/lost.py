@@ -149,7 +149,7 @@ def reconnect(planned: PlannedChanges, state: State, notes: RepairNotes) -> None
         row = table.find(codec.decode_dentry(value).ino)
         if row != NOWHERE:
             has_name[row] = 1
-    roots = state.unnamed_tops
+    roots = state.unnamed_roots
     for row, ino in enumerate(table.number):
         if has_name[row] or is_removed(state, row) or ino in roots:
             continue

@@ -1,5 +1,6 @@
-"""Repairs volumes: names and roots (I20), usage by a recount (I14), counters above all assigned numbers (I15). If no other
-violation is left, quarantines are lifted (I44)."""
+"""Repairs volumes: restores their names and roots (I20), recounts their usage (I14), and raises the counters above all assigned
+numbers (I15). If no other violation is left, quarantines are lifted (I44).
+"""
 
 from __future__ import annotations
 

@@ -215,11 +215,11 @@ def by_number(txn: ReadTxn, volume: int, number: int) -> Snapshot | None:
 
 def by_name(txn: ReadTxn, volume: int, directory: int, name: bytes) -> Snapshot | None:
     value = txn.get(keys.snapshot_name(volume, directory, name))
-    return None if value is None else known(txn, volume, codec.decode_counter(value))
+    return None if value is None else load_known(txn, volume, codec.decode_counter(value))
 
 
-def known(txn: ReadTxn, volume: int, number: int) -> Snapshot:
-    """A snapshot that the state refers to, deleted or not. Raises CorruptState if it is missing."""
+def load_known(txn: ReadTxn, volume: int, number: int) -> Snapshot:
+    """Load a snapshot that the state refers to, even a deleted one. Raises CorruptState if it is missing."""
     value = txn.get(keys.snapshot(volume, slot_of(number)))
     if value is None or (snapshot := decode(value)).number != number:
         raise CorruptState(f"snapshot {number} is referenced but missing")
@@ -242,7 +242,7 @@ def numbers(
 def of_directory(txn: ReadTxn, volume: int, directory: int) -> list[Snapshot]:
     """All snapshots of a directory, the oldest first."""
     all_numbers = sorted([number for scope in Scope for number in numbers(txn, volume, directory, scope)])
-    return [known(txn, volume, number) for number in all_numbers]
+    return [load_known(txn, volume, number) for number in all_numbers]
 
 
 def space(txn: ReadTxn, volume: int, number: int) -> Usage:
@@ -323,4 +323,4 @@ def charge(txn: WriteTxn, volume: int, number: int, delta: Usage, sign: int = 1)
         txn.delete(key)
     else:
         txn.put(key, encode_space(total))
-    budgets.charge(txn, volume, [keys.tree(payer) for payer in known(txn, volume, number).payers], delta, sign)
+    budgets.charge(txn, volume, [keys.tree(payer) for payer in load_known(txn, volume, number).payers], delta, sign)

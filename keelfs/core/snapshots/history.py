@@ -167,7 +167,7 @@ def newest_in(txn: ReadTxn, volume: int, span: Span) -> int:
     return newest if newest >= span.first else 0
 
 
-def joined(txn: ReadTxn, volume: int, spans: Iterable[Span]) -> tuple[Span, ...]:
+def merge_spans(txn: ReadTxn, volume: int, spans: Iterable[Span]) -> tuple[Span, ...]:
     """Merge spans into as few as possible. If more than SPANS_MAX remain, return a single span of ANYWHERE that covers them."""
     merged: list[Span] = []
     for span in sorted(set(spans)):

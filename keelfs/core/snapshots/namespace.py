@@ -52,7 +52,7 @@ def is_list(ino: int) -> bool:
     return ino >> INO_BITS == _LIST_SLOT
 
 
-def spelled_out(name: bytes) -> tuple[bytes, ...]:
+def expand_shorthand(name: bytes) -> tuple[bytes, ...]:
     """Expand the URL shorthand `DIRECTORY@NAME` to (DIRECTORY, ".snapshots", NAME). Return () for any other name."""
     directory, _, snapshot = name.rpartition(b"@")
     return () if {directory, snapshot} & {b"", b".", b".."} else (directory, NAME, snapshot)
@@ -131,7 +131,10 @@ class WithSnapshots:
         return ((key[9:], value and self._renumber_value(view, number, keys.DENTRY, value)) for key, value in pairs)
 
     def may_be_live(self, ino: int) -> bool:
-        """Like `is_live`, but also true for a live inode above INO_BITS. Restores and promotions can skip that far."""
+        """Like `is_live`, but also true for a live inode whose number does not fit into INO_BITS.
+
+        Restores and promotions can advance the inode counter that far.
+        """
         return is_live(ino) or self._get(keys.inode(ino)) is not None
 
     def is_read_only(self, ino: int) -> bool:
@@ -251,7 +254,7 @@ def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
     """Build the inode of a directory's `.snapshots`. Anyone who may enter the directory may list it."""
     head = catalog.head(txn, volume, directory)
     newest = head.newest[Scope.USER]
-    times = [newest and catalog.known(txn, volume, newest).created_ns] * 4
+    times = [newest and catalog.load_known(txn, volume, newest).created_ns] * 4
     fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.shown, DIRECTORY_SIZE, volume, directory, 0, 0)
     return Inode._make((list_of(directory), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
 

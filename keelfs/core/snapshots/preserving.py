@@ -175,7 +175,7 @@ class Preserver:
         if not added:
             return old
         live_spans = [span for span in (old.spans if old else ()) if self._newest_in(volume, span)]
-        spans = history.joined(txn, volume, [*live_spans, *added]) if live_spans or len(added) > 1 else tuple(added)
+        spans = history.merge_spans(txn, volume, [*live_spans, *added]) if live_spans or len(added) > 1 else tuple(added)
         new = History(volume, max(added.values()), inode.next_cookie, spans)
         history.store(txn, ino, old, new)
         self._save(keys.inode(ino), self._with_own_acls(inode) if inode.acl or inode.default_acl else value, new)
@@ -200,7 +200,7 @@ class Preserver:
             return _ALL_SNAPSHOTS
         spans: tuple[Span, ...] = ()
         for parent in parents:
-            spans = history.joined(self._txn, inode.volume, spans + (yield from self._of_directory(parent)))
+            spans = history.merge_spans(self._txn, inode.volume, spans + (yield from self._of_directory(parent)))
             yield
         return spans
 
@@ -221,7 +221,7 @@ class Preserver:
             encoded_history = txn.get(keys.history(inode.ino))
             spans = _of_child(spans, inode.ino, inode.version, inode.flags, head, encoded_history)
             if len(spans) > history.SPANS_MAX:
-                spans = history.joined(txn, inode.volume, spans)
+                spans = history.merge_spans(txn, inode.volume, spans)
             self._containing[inode.ino] = spans
             yield
         return spans
@@ -264,7 +264,7 @@ class Preserver:
     def _with_own_acls(self, inode: Inode) -> bytes:
         """Encode the inode after taking references to its ACLs. An ACL that was just deleted is recreated with a new number."""
         access, default = [
-            number and acl_store.use(self._txn, inode.volume, acl_store.kept(self._before, number).value)
+            number and acl_store.use(self._txn, inode.volume, acl_store.load_record(self._before, number).value)
             for number in (inode.acl, inode.default_acl)
         ]
         return codec.encode_inode(inode._replace(acl=access, default_acl=default))

@@ -54,13 +54,15 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
     return Result(first=queued, count=count)
 
 
-def would_drop(txn: ReadTxn, volume: int, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
+def would_drop(
+    txn: ReadTxn, volume: int, number: int, after: bytes, limit: int
+) -> tuple[Counter[extents.SliceRef], bytes, int]:
     """Count how many owners each slice would lose if a snapshot were deleted.
 
     This examines the snapshot's chunks after the key `after`, and stops after about `limit` reads. Returns the counts, the next
     `after` (empty at the end), and the number of reads.
     """
-    dropped: Counter[extents.Held] = Counter()
+    dropped: Counter[extents.SliceRef] = Counter()
     work = 0
     prefix = keys.changes(number)
     for change_key in history.changes(txn, volume, keys.changed(number, keys.CHUNK), prefix + after if after else b""):
@@ -80,9 +82,7 @@ def would_drop(txn: ReadTxn, volume: int, number: int, after: bytes, limit: int)
 
 
 def _older(txn: ReadTxn, inode_history: History | None, number: int) -> list[int]:
-    """Return the newest snapshot before `number` in each span of a history, sorted. The last one inherits the saved
-    versions.
-    """
+    """Return the newest snapshot before `number` in each span, in order. The last one inherits the saved versions."""
     if inode_history is None:
         return []
     spans = [span._replace(last=min(span.last, number - 1)) for span in inode_history.spans]
@@ -150,7 +150,7 @@ class _Removal:
         elif version.value is not None and key[:1] == keys.CHUNK:
             self.queued += slices.release(txn, self._ctx, self._volume, extents.slices(version.value))
         elif version.value is not None and key[:1] == keys.INODE:
-            acl_store.disuse_all(txn, codec.decode_inode(keys.number_at(key), version.value))
+            acl_store.release_all(txn, codec.decode_inode(keys.number_at(key), version.value))
         if version.value is not None and key[:1] == keys.CHUNK:
             self.work += extents.work(version.value) // _SLICES_PER_INODE
 

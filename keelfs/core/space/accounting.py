@@ -81,9 +81,7 @@ class UsageAccounting:
         return self.accounts.volume(volume).settings
 
     def require_new_inode(self, inode: Inode, parent: int) -> None:
-        """Check that a new inode fits the quotas of its volume, its owners and its ancestors. `parent` is 0 if it
-        has no name.
-        """
+        """Check a new inode against the quotas of its volume, owners and ancestors. `parent` is 0 if it has no name."""
         cost = cost_of(inode)
         _, user, group = self.accounts.of(inode)
         self._require_volume(inode.volume, cost.bytes, 1)
@@ -149,10 +147,10 @@ class UsageAccounting:
                 self._require(self.accounts.owner(new.volume, prefix, after), delta, prefix, after)
 
     def require_directories(self, charges: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
-        """Check (directory, cost) pairs against the quotas of these directories and their ancestors, using the net cost for
-        each.
+        """Check (directory, cost) pairs against the quotas of these directories and their ancestors.
 
-        With `orphans`, the orphans that exceed a directory's budget count as its usage.
+        Each quota is checked against the net cost below it. With `orphans`, the orphans that exceed a directory's budget count
+        as its usage.
         """
         if len(charges) == 1:  # the common case
             directory, cost = charges[0]

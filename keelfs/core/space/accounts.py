@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import Cost, exceeds_soft
@@ -39,12 +39,12 @@ class Account:
         self.limits, self.since_ns, self.inherited = fields[6:]
         self.changed = changed
 
-    def kept(self, now_ns: int) -> KeptAccount:
+    def to_stored(self, now_ns: int) -> AccountRecord:
         """Return the account in its stored form, with the time since which a soft limit has been exceeded."""
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
-        return KeptAccount(
+        return AccountRecord(
             self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height, self.moved_ns
         )
 
@@ -264,7 +264,7 @@ class OpenAccounts:
             )
             account.changed = False
         else:
-            value = codec.encode_account(account.kept(self._now_ns))
+            value = codec.encode_account(account.to_stored(self._now_ns))
         self._txn.put(key, value)
 
     def _write_volume(self, number: int, volume: VolumeAccount) -> None:

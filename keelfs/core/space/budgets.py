@@ -175,7 +175,7 @@ def excess(used: Usage, allowed: Usage) -> Usage:
     return Usage(*[max(amount - limit, 0) if limit else 0 for amount, limit in zip(used, allowed, strict=True)])
 
 
-def takes(budget: Budget, limits: Limits, weight: Usage) -> bool:
+def has_room(budget: Budget, limits: Limits, weight: Usage) -> bool:
     """Whether a removal may go to the trash of an account."""
     ceiling = Usage(*[allowed + (quota or allowed) for quota, allowed in zip(limits.quota, limits.budget, strict=True)])
     return excess(weight, limits.budget) == NOTHING == excess(plus(budget.kept, weight), ceiling)
@@ -239,6 +239,7 @@ def drop(txn: WriteTxn, ino: int) -> Removal | None:
 
 
 def reweigh(txn: WriteTxn, ino: int, removal: Removal, weight: Usage) -> None:
+    """Set the weight of a removal, and adjust the budgets that pay for it."""
     if weight != removal.weight:
         txn.put(keys.removal(ino), encode_removal(removal._replace(weight=weight)))
         _count(txn, removal, removal.payers, plus(weight, removal.weight, -1), 1)

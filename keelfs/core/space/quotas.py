@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount
+from keelfs.core.codec import AccountRecord
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
@@ -26,7 +26,7 @@ from keelfs.core.txn import ReadTxn
 #: Views and events report an account as nearly full once it uses this fraction of a hard limit.
 NEARLY_FULL: Final = 0.9
 _NS: Final = 1_000_000_000
-NOTHING: Final = codec.KeptAccount(0, 0, 0, 0, None, 0, False)
+NOTHING: Final = codec.AccountRecord(0, 0, 0, 0, None, 0, False)
 
 
 class Gauge(NamedTuple):
@@ -47,7 +47,7 @@ class Headroom(NamedTuple):
     inodes: int | None
 
 
-def of_directory(txn: ReadTxn, ino: int) -> KeptAccount:
+def of_directory(txn: ReadTxn, ino: int) -> AccountRecord:
     """The usage and limits of an existing directory."""
     value = txn.get(keys.tree(ino))
     if value is None:
@@ -55,7 +55,7 @@ def of_directory(txn: ReadTxn, ino: int) -> KeptAccount:
     return codec.decode_account(value)
 
 
-def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> KeptAccount:
+def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> AccountRecord:
     """The usage and limits of a user (keys.USER) or group (keys.GROUP). A new one has the default limits."""
     value = txn.get(keys.owner(volume, kind, number))
     if value is not None:
@@ -66,7 +66,7 @@ def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> KeptAccount
     return NOTHING._replace(limits=codec.decode_account(default).limits, inherited=True)
 
 
-def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[tuple[int, KeptAccount]]:
+def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[tuple[int, AccountRecord]]:
     """Yield (ID, account) for each user or group that has usage or limits, in order of ID, starting after `after`.
 
     DEFAULT_ID comes last, with the default limits.
@@ -76,14 +76,14 @@ def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[
         yield keys.short_at(key, len(prefix)), codec.decode_account(value)
 
 
-def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, KeptAccount]]:
+def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, AccountRecord]]:
     """Yield (inode number, account) for each directory with limits, in order of number, starting after `after`."""
     for key, _ in txn.scan(keys.limiteds(volume), keys.limited(volume, after)):
         ino = keys.number_at(key, 5)
         yield ino, of_directory(txn, ino)
 
 
-def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
+def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, AccountRecord]]:
     """Yield (inode number, account) for the directory and each ancestor, up to the root."""
     number = directory
     for _ in ancestors.LEVELS:
@@ -95,7 +95,7 @@ def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
     raise CorruptState(f"directory {directory} is its own ancestor")
 
 
-def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, KeptAccount]]:
+def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, AccountRecord]]:
     """Return (inode number, account) for each of these directories and their ancestors that has limits.
 
     The walk is bounded (ancestors.py). Each account appears once, starting with the first directory and going upwards.
@@ -113,7 +113,7 @@ def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, Ke
     return limited
 
 
-def headroom(account: KeptAccount, now_ns: int) -> Headroom:
+def headroom(account: AccountRecord, now_ns: int) -> Headroom:
     """The headroom of an account at this time."""
     limits = account.limits
     if limits is None:
@@ -146,7 +146,7 @@ def without_trash(txn: ReadTxn, volume: int, full_ledger: codec.Ledger) -> codec
     return codec.Ledger(used, full_ledger.settings)
 
 
-def with_orphans(txn: ReadTxn, ino: int, account: KeptAccount) -> KeptAccount:
+def with_orphans(txn: ReadTxn, ino: int, account: AccountRecord) -> AccountRecord:
     """Return a directory's account plus the orphans that count against its quota (budgets.py)."""
     if account.limits is None or (value := txn.get(keys.budget(keys.tree(ino)))) is None:
         return account
@@ -198,8 +198,10 @@ class ByteLimit(NamedTuple):
 
 
 def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimit]:
-    """The accounts that currently limit the bytes of a file, by key. A directory is charged once for each directory at or
-    below it that has a name of the file."""
+    """Return the limits that currently apply to a file's bytes, by account key.
+
+    A directory is charged once for each directory at or below it that has a link to the file.
+    """
     headrooms: dict[bytes, int | None] = {keys.ledger(inode.volume): headroom_of_volume(txn, inode.volume).bytes}
     if not inode.flags & UNOWNED:
         for kind, number in ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):

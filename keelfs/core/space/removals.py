@@ -53,7 +53,8 @@ class Removals:
         weight = self._weight(inode)
         limits_by_key = [(key, account.limits) for key in accounts if (account := self._accounts.by_key(key)) is not None]
         return all(
-            limits is None or budgets.takes(budgets.of_account(self._txn, key), limits, weight) for key, limits in limits_by_key
+            limits is None or budgets.has_room(budgets.of_account(self._txn, key), limits, weight)
+            for key, limits in limits_by_key
         )
 
     def require_room(self, inode: Inode, parent: int) -> None:
@@ -108,7 +109,7 @@ class Removals:
         return inode
 
     def reweigh(self, inode: Inode) -> None:
-        """Bring the record of the inode's removal up to date, if it has one."""
+        """Update the size in the inode's removal record, if it has one."""
         if (removal := budgets.find(self._txn, inode.ino)) is not None:
             budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
 

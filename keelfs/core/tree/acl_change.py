@@ -49,7 +49,7 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr | RemoveXatt
     mode = inode.mode & ~0o777 | acl.mode_bits(new_acl)
     if op.checked.clears_setgid or not may_set_setgid(inode.gid, op.cred):
         mode &= ~S_ISGID
-    return _replace(txn, ctx, inode, op.name, new_acl if acl.says_more(new_acl) else None, mode)
+    return _replace(txn, ctx, inode, op.name, new_acl if acl.is_extended(new_acl) else None, mode)
 
 
 def number_of(inode: Inode, name: bytes) -> int:
@@ -59,14 +59,14 @@ def number_of(inode: Inode, name: bytes) -> int:
 def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | None, mode: int) -> Inode:
     old_number = number_of(inode, name)
     value = acl.encode(new) if new is not None else None
-    updated = xattrs.changed(inode, name, acl_store.kept(txn, old_number).value if old_number else None, value)
+    updated = xattrs.changed(inode, name, acl_store.load_record(txn, old_number).value if old_number else None, value)
     xattrs.require_capacity(inode, updated)
     updated = updated._replace(mode=mode, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, updated)
     ctx.accounting.change_inode(inode, updated)
     number = acl_store.use(txn, inode.volume, value) if value is not None else 0
     if old_number:
-        acl_store.disuse(txn, old_number)
+        acl_store.release(txn, old_number)
     updated = updated._replace(acl=number) if name == acl.ACCESS else updated._replace(default_acl=number)
     directory.store(txn, updated)
     return updated

@@ -11,7 +11,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Cred
 from keelfs.core.inode import acl_store, ancestors, inode_flags, usage, xattrs
-from keelfs.core.inode.protection import CLOSED, UMASK, Loss, Permissions, barriers_left
+from keelfs.core.inode.protection import CLOSED, UMASK, Loss, Permissions, lost_barriers
 from keelfs.core.model import Inode
 from keelfs.core.space import budgets, quotas
 from keelfs.core.tree import trash
@@ -24,7 +24,7 @@ _RESTORE_LEVELS_MAX: Final = 64
 
 
 def permissions_of(txn: ReadTxn, inode: Inode) -> Permissions:
-    acls = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+    acls = [acl_store.load_record(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
     return Permissions(inode.uid, inode.gid, inode.mode, *acls)
 
 
@@ -65,7 +65,7 @@ def former_parent(txn: ReadTxn, inode: Inode) -> int:
     return trash.origin_of(trash.label_at(txn, inode, removal), None)[0]
 
 
-def way_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS)) -> Iterator[Inode | None]:
+def walk_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS)) -> Iterator[Inode | None]:
     """Yield a directory and its ancestors up to `top`. Entries of the trash are followed to their former parents.
 
     The last item is None if the walk cannot reach `top`.
@@ -91,7 +91,7 @@ def between(txn: ReadTxn, source: Iterable[Inode | None], target: Iterable[Inode
     left_dirs = [old for old in source if old is None or old.ino not in target_dirs or _key(old) != _key(target_dirs[old.ino])]
     common = {old.ino for old in source if old} - {old.ino for old in left_dirs if old}
     new_barriers = _closed(txn, [directory for ino, directory in target_dirs.items() if ino not in common])
-    return barriers_left(
+    return lost_barriers(
         [permissions or CLOSED for permissions in _closed(txn, left_dirs)], list(filter(None, new_barriers)), uid
     )
 
@@ -118,16 +118,16 @@ def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid
     target_chain = ctx.accounting.above(target)
     common = set(target_chain)
     source: list[Inode | None] = []
-    for directory in way_up(txn, former_parent(txn, inode), target_chain[-1], _RESTORE_LEVELS_MAX):
+    for directory in walk_up(txn, former_parent(txn, inode), target_chain[-1], _RESTORE_LEVELS_MAX):
         if directory is not None and directory.ino in common:
             target_chain = target_chain[: target_chain.index(directory.ino)]
             break
         source.append(directory)
-    target_dirs = islice(way_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(target_chain))
+    target_dirs = islice(walk_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(target_chain))
     before = permissions_of(txn, inode)
     after = before.behind(between(txn, source, target_dirs, uid))
     if after.access != before.access:  # the ACL keeps its size, so no account changes
         number = acl_store.use(txn, inode.volume, after.access)
-        acl_store.disuse(txn, inode.acl)
+        acl_store.release(txn, inode.acl)
         inode = inode._replace(acl=number)
     return inode._replace(mode=after.mode)

@@ -25,12 +25,15 @@ from keelfs.core.txn import ReadTxn
 
 class Admitted(NamedTuple):
     top: Inode
-    tight: bool  # the estimate `cost_of_copy` does not fit into the volume, so the caller must check the `exact` cost
+    tight: bool  # the estimate `cost_of_copy` does not fit into the volume, so the caller must check `exact_costs`
 
 
 def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
-    """Check a clone request. ENOENT, EEXIST, EACCES and the other errors of creating a name; EINVAL if the clone would
-    be inside its source; EDQUOT."""
+    """Check a clone request.
+
+    Raises the usual errors of creating a name (ENOENT, EEXIST, EACCES and so on), EINVAL if the clone would be inside its
+    source, and EDQUOT if it would exceed a quota.
+    """
     top, parent = load_in(txn, volume, op.ino), load_in(txn, volume, op.parent)
     if not top.nlink:
         raise FsError(errno.ENOENT, f"inode {top.ino} has no name any more")
@@ -58,7 +61,7 @@ def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
     return Cost(account.bytes, account.files, account.dirs).plus(cost_of(top))
 
 
-def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
+def exact_costs(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
     """Yield, after each piece, the running total of the usage that a copy adds to its volume."""
     size = files = dirs = allocated = attributes = 0
     for piece in pieces:

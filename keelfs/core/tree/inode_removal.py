@@ -86,7 +86,7 @@ def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
             if key[9:] == xattrs.POLICY:
                 txn.delete(keys.policy(inode.volume, inode.ino))
             work += 1
-        acl_store.disuse_all(txn, inode)
+        acl_store.release_all(txn, inode)
     if inode.is_symlink:
         txn.delete(keys.symlink(inode.ino))
     if locked and inode.is_reg:

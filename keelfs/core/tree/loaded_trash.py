@@ -27,7 +27,7 @@ REMOVED: Final = re.compile(rb"\d{1,20}-(\d+)-.+", re.DOTALL)
 _DIR: Final = 4
 
 
-def fit(txn: WriteTxn, ctx: Context, progress: LoadRecord, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
+def adapt_node(txn: WriteTxn, ctx: Context, progress: LoadRecord, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
     """Return the node with the name and flags that it gets in the new volume.
 
     Either `parent` or `node` must have the flag TRASH. Raises EINVAL if the node is not valid at this position in a trash.

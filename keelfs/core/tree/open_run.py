@@ -47,7 +47,7 @@ class OpenDirectory:
     takes_names: bool = False
     templates: dict[object, Template] = field(default_factory=dict)
     is_removed: bool | None = None  # caches OpenRun.is_removed
-    has_trash: bool | None = None  # caches trash.takes
+    has_trash: bool | None = None  # caches trash.is_enabled_for
     budgets: tuple[bytes, ...] | None = None  # caches Removals.limited_above
 
 
@@ -81,8 +81,9 @@ class OpenRun:
         return self._open.get(ino) or self._open.setdefault(ino, OpenDirectory(self.load(ino)))
 
     def load(self, ino: int) -> Inode:
-        """Load an inode for the step to change and store, closing it first if it is open. Raises CorruptState if it
-        is missing.
+        """Load an inode for the step to change and store. An open directory is closed first.
+
+        Raises CorruptState if the inode is missing.
         """
         if ino in self._open:
             self.close(ino)

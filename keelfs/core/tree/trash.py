@@ -67,7 +67,7 @@ def lose_name(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) ->
     """
     run.settle()
     is_dir = inode.is_dir
-    use_trash = takes(run, source) and (inode.nlink == 1 or is_dir) and not _is_whiteout(inode)
+    use_trash = is_enabled_for(run, source) and (inode.nlink == 1 or is_dir) and not _is_whiteout(inode)
     if use_trash and (trashed := keep(run, inode, source, name)) is not None:
         # The kernel that removed a directory refuses to create entries in it afterwards. With a new generation, it treats the
         # restored directory as a different inode.
@@ -83,7 +83,7 @@ def _is_whiteout(inode: Inode) -> bool:
     return inode.mode & _TYPE == _CHARACTER_DEVICE and not inode.rdev
 
 
-def takes(run: OpenRun, source: OpenDirectory) -> bool:
+def is_enabled_for(run: OpenRun, source: OpenDirectory) -> bool:
     """Whether inodes removed from a directory go to the trash, provided there is room for the trash's own directories."""
     if source.has_trash is None:
         accounting, volume = run.ctx.accounting, source.inode.volume
@@ -230,7 +230,7 @@ def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
     return tuple(arrivals)
 
 
-def due(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tuple[bytes, int, int]]:
+def expired_hours(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tuple[bytes, int, int]]:
     """Return (name, cookie, inode number) for up to `limit` hours that have expired at the steady time `now_ns`."""
     trash = of_volume(txn, volume)
     if trash is None:
@@ -247,7 +247,7 @@ def due(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tuple[bytes,
 
 def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:
     """Whether a Sweep would find something to do."""
-    if next(tree_removal.of_volume(txn, volume), None) is not None or due(txn, volume, now_ns, 1):
+    if next(tree_removal.of_volume(txn, volume), None) is not None or expired_hours(txn, volume, now_ns, 1):
         return True
     trash = of_volume(txn, volume)
     return trash is not None and not ledger(txn, volume).settings.trash_days and directory.is_empty(txn, trash.ino)
@@ -259,7 +259,7 @@ def expire(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Arrivals:
     trash = of_volume(txn, volume)
     if trash is None:
         return ()
-    hours = due(txn, volume, ctx.entry_ns, limit)
+    hours = expired_hours(txn, volume, ctx.entry_ns, limit)
     for name, cookie, ino in hours:
         directory.delete_entry(txn, trash.ino, name, cookie)
         directory.store(txn, tree_removal.detach(txn, ctx, load_known(txn, ino)))

@@ -67,7 +67,7 @@ def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]
         yield keys.number_at(key, 5), dict(codec.decode_ranges(value))
 
 
-def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
+def detached_among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
     """Return the given inodes whose only name is in a detached tree of the volume.
 
     Returns None if they are spread over more directories than one bounded walk reaches.
@@ -112,8 +112,9 @@ class _Level:
 
 
 class TreeRemoval:
-    """The removal work of one operation. It deletes directory contents, deepest first, until the work budget `left`
-    is spent.
+    """The removal work of one operation.
+
+    It deletes the contents of directories, deepest first, until the work budget `left` is spent.
     """
 
     def __init__(self, txn: WriteTxn, ctx: Context, limit: int, spared: Spared = Spared()) -> None:  # noqa: B008  # immutable

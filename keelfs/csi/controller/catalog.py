@@ -36,7 +36,7 @@ DATA: Final = "data"
 #: An extended attribute of an entry: the inode of the claim's directory, set once the directory has its owner, data and quota.
 #: After a restore from a backup, only the directory's MARK links it to the entry, but a privileged pod can change MARK. The
 #: value is 0 for a claim that has become a reader of its snapshot.
-MADE: Final = b"trusted.keelfs.made"
+DATA_INODE: Final = b"trusted.keelfs.made"
 #: An extended attribute of a snapshot's entry, set when its VolumeSnapshot has been deleted.
 DELETED: Final = b"trusted.keelfs.deleted"
 _READER: Final = "reader-"
@@ -97,13 +97,13 @@ async def snapshot_of(tree: ControllerTree, entry: CatalogEntry) -> pb.SnapshotI
 async def data_of(tree: ControllerTree, entry: CatalogEntry) -> int:
     """Return the inode of the entry's directory, or 0 if the directory is missing or was not created for this entry."""
     if entry.is_in_snapshot:
-        is_unfinished = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
+        is_unfinished = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, DATA_INODE)
         snapshot = None if is_unfinished else await snapshot_of(tree, entry)
         return snapshot.root if snapshot else 0
     ino = await tree.find(entry.path)
     if not ino:
         return 0
-    is_own = await tree.xattr(entry.ino, MADE) == b"%d" % ino or await tree.xattr(ino, MARK) == entry.handle.name.encode()
+    is_own = await tree.xattr(entry.ino, DATA_INODE) == b"%d" % ino or await tree.xattr(ino, MARK) == entry.handle.name.encode()
     return ino if is_own else 0
 
 
@@ -113,7 +113,7 @@ async def size_of(tree: ControllerTree, entry: CatalogEntry, ino: int) -> int:
     return snapshot.size if snapshot else (await tree.account(ino)).bytes_used
 
 
-async def existing(tree: ControllerTree | None, handle: CsiHandle) -> tuple[CatalogEntry, int]:
+async def require_entry(tree: ControllerTree | None, handle: CsiHandle) -> tuple[CatalogEntry, int]:
     """Return an entry and the inode of its data. Raises CsiError (NOT_FOUND) if either is missing."""
     entry = tree and await read(tree, handle)
     ino = await data_of(tree, entry) if tree and entry and not await tree.xattr(entry.ino, DELETED) else 0
@@ -132,8 +132,8 @@ def not_found(text: str, kind: HandleKind) -> CsiError:
 async def ensure_entry(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> AsyncIterator[CatalogEntry]:
     """Yield the entry with this record, and create it first if necessary.
 
-    If the call fails with any code but UNAVAILABLE, an unfinished entry is removed, because the caller will not retry. Raises
-    CsiError (ALREADY_EXISTS) if the name exists with a different record.
+    If the `with` block fails with any code but UNAVAILABLE, an unfinished entry is removed, because the CSI caller will not
+    retry. Raises CsiError (ALREADY_EXISTS) if the name exists with a different record.
     """
     entry = await read(tree, handle)
     if entry is not None and entry.record != record:
@@ -148,10 +148,10 @@ async def ensure_entry(tree: ControllerTree, handle: CsiHandle, record: CatalogR
 
 async def add_reader(tree: ControllerTree, claim: CatalogEntry, snapshot: CsiHandle) -> None:
     """Register a claim as a reader, which keeps the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
-    entry, _ = await existing(tree, snapshot)
+    entry, _ = await require_entry(tree, snapshot)
     await tree.directory(entry.ino, _READER + claim.handle.name, 0o700)
-    await existing(tree, snapshot)  # a deletion may have missed this reader
-    await tree.set_xattr(claim.ino, MADE, b"0")
+    await require_entry(tree, snapshot)  # check again: a concurrent deletion may have missed this reader
+    await tree.set_xattr(claim.ino, DATA_INODE, b"0")
 
 
 async def erase(tree: ControllerTree, handle: CsiHandle) -> None:
@@ -183,7 +183,7 @@ async def _remove(tree: ControllerTree, path: str, *, skip_trash: bool = True) -
         await tree.remove(path, ino, skip_trash=skip_trash)
 
 
-async def parents(tree: ControllerTree, path: str) -> int:
+async def make_directories(tree: ControllerTree, path: str) -> int:
     """Create all directories of a path, and return the inode of the last. Raises CsiError if the path is inside a claim."""
     ino = tree.root
     await _require_no_claim(tree, ino, path)
@@ -200,7 +200,7 @@ async def _require_no_claim(tree: ControllerTree, ino: int, path: str) -> None:
 
 
 async def _create(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> CatalogEntry:
-    await tree.set_xattr(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
+    await tree.set_xattr(await make_directories(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
     entry = await read(tree, handle)  # another controller may have been faster
     if entry is None or entry.record != record:
         raise _name_conflict(handle)

@@ -51,14 +51,16 @@ class CsiHandle:
     @staticmethod
     def of_volume(name: str, parameters: ClassParameters) -> CsiHandle:
         """The handle of a new volume with this name. Raises CsiError."""
-        plain = _plain(name)
+        handle_name = _handle_name(name)
         return _checked(
-            CsiHandle(parameters.volume or _OWN_VOLUME_PREFIX + plain, parameters.directory, HandleKind.VOLUME, plain)
+            CsiHandle(
+                parameters.volume or _OWN_VOLUME_PREFIX + handle_name, parameters.directory, HandleKind.VOLUME, handle_name
+            )
         )
 
     def snapshot(self, name: str) -> CsiHandle:
         """The handle of a snapshot of this volume. Raises CsiError."""
-        return _checked(CsiHandle(self.volume, self.directory, HandleKind.SNAPSHOT, _plain(name)))
+        return _checked(CsiHandle(self.volume, self.directory, HandleKind.SNAPSHOT, _handle_name(name)))
 
     def __str__(self) -> str:
         return f"{joined(self.volume, self.directory)}{self.kind}{self.name}"
@@ -88,7 +90,7 @@ def _fits(text: str) -> bool:
     return len(text.encode()) <= _BYTES_MAX
 
 
-def _plain(name: str) -> str:
+def _handle_name(name: str) -> str:
     """Return a name that is valid in a handle.
 
     The CSI specification allows almost any text. Names that Kubernetes generates are kept, and all others are hashed.

@@ -16,7 +16,7 @@ from keelfs.core.access import grant
 from keelfs.core.tree import trash
 from keelfs.csi.controller import snapshots
 from keelfs.csi.controller.handles import CATALOG, CsiHandle, HandleKind, joined
-from keelfs.csi.controller.tree import ControllerTree, admin_of, opened
+from keelfs.csi.controller.tree import ControllerTree, admin_of, open_tree
 from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import MARK
 
@@ -31,23 +31,23 @@ ENTRIES_MAX: Final = 10_000
 
 async def list_one(secret: Secret, handle: CsiHandle) -> list[csi.Snapshot]:
     """Return a list with only this snapshot, or an empty list if it does not exist. Raises ClientError."""
-    async with opened(secret, handle.volume, handle.directory) as tree:
-        return await _existing(tree, [handle]) if tree else []
+    async with open_tree(secret, handle.volume, handle.directory) as tree:
+        return await _describe_existing(tree, [handle]) if tree else []
 
 
 async def list_all(secret: Secret) -> list[csi.Snapshot]:
     """Return all snapshots that the Secret can access, sorted by ID. Raises ClientError."""
     with admin_of(secret) as admin:
-        tops = await asyncio.to_thread(_granted, admin)
+        tops = await asyncio.to_thread(_granted_directories, admin)
     by_id: dict[str, csi.Snapshot] = {}
     for volume, top in tops:
-        async with opened(secret, volume, top) as tree:
+        async with open_tree(secret, volume, top) as tree:
             if tree is not None:
-                by_id |= {snapshot.snapshot_id: snapshot for snapshot in await _existing(tree, await _search(tree))}
+                by_id |= {snapshot.snapshot_id: snapshot for snapshot in await _describe_existing(tree, await _search(tree))}
     return [by_id[key] for key in sorted(by_id)]
 
 
-def _granted(admin: AdminClient) -> set[tuple[str, str]]:
+def _granted_directories(admin: AdminClient) -> set[tuple[str, str]]:
     """Return the (volume, directory) pairs that the caller may mount.
 
     If the caller has no grant, the volumes are requested anyway, so that the servers' refusal explains the problem.
@@ -78,7 +78,7 @@ async def _search(tree: ControllerTree) -> list[CsiHandle]:
     return [handle for handle in handles if handle]
 
 
-async def _existing(tree: ControllerTree, handles: list[CsiHandle]) -> list[csi.Snapshot]:
+async def _describe_existing(tree: ControllerTree, handles: list[CsiHandle]) -> list[csi.Snapshot]:
     descriptions = []
     for handle in handles:
         try:

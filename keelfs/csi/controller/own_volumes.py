@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.csi.controller import catalog, volumes
 from keelfs.csi.controller.handles import CATALOG
-from keelfs.csi.controller.tree import admin_of, opened
+from keelfs.csi.controller.tree import admin_of, open_tree
 from keelfs.csi.serving import CsiError
 from keelfs.objects import policies
 from keelfs.objects.encryption import Encryption
@@ -54,7 +54,7 @@ async def delete(secret: Secret, handle: CsiHandle) -> None:
 
 
 async def _is_own(secret: Secret, handle: CsiHandle) -> bool:
-    async with opened(secret, handle.volume, "") as tree:
+    async with open_tree(secret, handle.volume, "") as tree:
         return tree is None or bool(await catalog.read(tree, handle)) or await tree.first_names(tree.root) <= {CATALOG.encode()}
 
 
@@ -75,7 +75,7 @@ def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) 
     with closing(open_store(parameters.store, keys=secret.store_variables)) as store:
         if volume is None:
             store.probe()
-            mirror_store.require_none(store)
+            mirror_store.require_not_mirror_store(store)
             if next(iter(store.list(f"{name}/")), None) is not None:
                 message = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, message)

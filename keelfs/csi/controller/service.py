@@ -15,10 +15,10 @@ from keelfs.csi import names
 from keelfs.csi.controller import catalog, listing, own_volumes, snapshots, volumes
 from keelfs.csi.controller.handles import CsiHandle, HandleKind, joined
 from keelfs.csi.controller.shares import TenantShares
-from keelfs.csi.controller.tree import opened
+from keelfs.csi.controller.tree import open_tree
 from keelfs.csi.parameters import ClassParameters, Strings
 from keelfs.csi.secret import Secret
-from keelfs.csi.serving import READ_ONLY_MODES, CsiError, OneAtATime, require, unsupported
+from keelfs.csi.serving import READ_ONLY_MODES, CsiError, OneAtATime, require, unsupported_reason
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 
@@ -110,11 +110,15 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         """Confirm the capabilities only, not the context and the parameters."""
         require(request, "volume_id", "volume_capabilities")
         problems = "; ".join(
-            {unsupported(capability): None for capability in request.volume_capabilities if unsupported(capability)}
+            {
+                unsupported_reason(capability): None
+                for capability in request.volume_capabilities
+                if unsupported_reason(capability)
+            }
         )
         handle = _handle(request.volume_id, HandleKind.VOLUME)
-        async with opened(Secret.parse(request.secrets), handle.volume, handle.directory) as tree:
-            await catalog.existing(tree, handle)
+        async with open_tree(Secret.parse(request.secrets), handle.volume, handle.directory) as tree:
+            await catalog.require_entry(tree, handle)
         response = csi.ValidateVolumeCapabilitiesResponse(message=problems)
         if not problems:
             response.confirmed.volume_capabilities.extend(request.volume_capabilities)
@@ -218,7 +222,7 @@ def _capacity(capacity_range: csi.CapacityRange) -> volumes.Capacity:
 
 
 def _require_supported(capabilities: Iterable[csi.VolumeCapability]) -> None:
-    for problem in filter(None, map(unsupported, capabilities)):
+    for problem in filter(None, map(unsupported_reason, capabilities)):
         raise CsiError(StatusCode.INVALID_ARGUMENT, problem)
 
 

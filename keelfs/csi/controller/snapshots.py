@@ -10,7 +10,7 @@ from keelfs.base.errors import ClientError
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.catalog import CatalogEntry, CatalogRecord
 from keelfs.csi.controller.handles import joined
-from keelfs.csi.controller.tree import ControllerTree, opened
+from keelfs.csi.controller.tree import ControllerTree, open_tree
 from keelfs.csi.parameters import SNAPSHOTS
 from keelfs.csi.serving import CsiError, code_of
 from keelfs.protos import csi_pb2 as csi
@@ -36,7 +36,7 @@ async def create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
 
 async def _create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
     handle = source.snapshot(name)
-    async with opened(secret, handle.volume, handle.directory) as tree:
+    async with open_tree(secret, handle.volume, handle.directory) as tree:
         if tree is None:
             raise catalog.not_found(str(source), source.kind)
         existing = await catalog.read(tree, handle)  # a finished snapshot no longer needs its source
@@ -54,14 +54,14 @@ async def _create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
 
 async def get(secret: Secret, handle: CsiHandle) -> csi.Snapshot:
     """Describe a snapshot. Raises ClientError."""
-    async with opened(secret, handle.volume, handle.directory) as tree:
+    async with open_tree(secret, handle.volume, handle.directory) as tree:
         if tree is None:
             raise catalog.not_found(str(handle), handle.kind)
         return await describe(tree, handle)
 
 
 async def _record(tree: ControllerTree, source: CsiHandle, name: str) -> CatalogRecord:
-    claim, ino = await catalog.existing(tree, source)
+    claim, ino = await catalog.require_entry(tree, source)
     if claim.origin is not None:
         message = f"the claim mounts the snapshot {claim.origin}, and never changes; use that snapshot, or clone the claim"
         raise CsiError(StatusCode.INVALID_ARGUMENT, message)
@@ -74,11 +74,11 @@ async def _create_once(tree: ControllerTree, entry: CatalogEntry, source: CsiHan
     """Create the entry's snapshot unless it exists; returns its number."""
     if snapshot := await catalog.snapshot_of(tree, entry):
         return snapshot.number
-    claim, ino = await catalog.existing(tree, source)
+    claim, ino = await catalog.require_entry(tree, source)
     await tree.create_snapshot(claim.path, ino, entry.handle.name)
     if snapshot := await catalog.snapshot_of(tree, entry):
         return snapshot.number
-    await catalog.existing(tree, source)  # NOT_FOUND if the claim was deleted meanwhile
+    await catalog.require_entry(tree, source)  # NOT_FOUND if the claim was deleted meanwhile
     raise CsiError(StatusCode.FAILED_PRECONDITION, f"the claim has a file or directory named {SNAPSHOTS} at its top; rename it")
 
 
@@ -88,7 +88,7 @@ async def describe(tree: ControllerTree, handle: CsiHandle) -> csi.Snapshot:
     The reported size is the claim's capacity, because tools request exactly this size for a restore. With the size of the data,
     the restored claim would be full, would allow too few inodes, or would be refused by Kubernetes for having a size of 0.
     """
-    entry, _ = await catalog.existing(tree, handle)
+    entry, _ = await catalog.require_entry(tree, handle)
     snapshot = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
     if info := await catalog.snapshot_of(tree, entry):
         snapshot.size_bytes = max(entry.record.capacity, info.size)

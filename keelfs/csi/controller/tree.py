@@ -233,7 +233,7 @@ def _admin(secret: Secret, files: ClientTlsFiles | None) -> contextlib.closing[A
 
 
 @contextlib.asynccontextmanager
-async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[ControllerTree | None]:
+async def open_tree(secret: Secret, volume: str, top: str) -> AsyncIterator[ControllerTree | None]:
     """Open a session in a volume's directory; None if either does not exist. Raises ClientError."""
     with secret.files() as files, _admin(secret, files) as admin:
         session = await _attach(secret, volume, top, ConnectionSecurity(files.context() if files else None, secret.insecure))

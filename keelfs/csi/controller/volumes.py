@@ -19,13 +19,13 @@ from grpc import StatusCode
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.core.inode.protection import barriers_left
+from keelfs.core.inode.protection import lost_barriers
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, CatalogRecord
+from keelfs.csi.controller.catalog import DATA, DATA_INODE, CatalogEntry, CatalogRecord
 from keelfs.csi.controller.handles import HandleKind, joined
-from keelfs.csi.controller.tree import ControllerTree, opened
+from keelfs.csi.controller.tree import ControllerTree, open_tree
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME, SNAPSHOTS
 from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import CLAIM_NAME, MARK
@@ -107,13 +107,13 @@ async def create(secret: Secret, request: VolumeRequest) -> Created:
     """Create a claim's directory, through a session in its nearest existing ancestor. Raises ClientError."""
     handle = request.handle
     top = posixpath.commonpath([handle.directory, (request.source or handle).directory])
-    async with opened(secret, handle.volume, top) as tree:
+    async with open_tree(secret, handle.volume, top) as tree:
         if tree is not None:
             return await _create(tree, request)
     try:
         while top:
             top = posixpath.dirname(top)
-            async with opened(secret, handle.volume, top) as tree:
+            async with open_tree(secret, handle.volume, top) as tree:
                 if tree is not None:
                     return await _create(tree, request)
     except ClientError as error:
@@ -127,8 +127,8 @@ async def create(secret: Secret, request: VolumeRequest) -> Created:
 
 async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
     """Raise the quota if necessary, and return it. A default limit of inodes grows with it. Raises ClientError."""
-    async with opened(secret, handle.volume, handle.directory) as tree:
-        entry, ino = await catalog.existing(tree, handle)
+    async with open_tree(secret, handle.volume, handle.directory) as tree:
+        entry, ino = await catalog.require_entry(tree, handle)
         assert tree is not None
         if entry.is_in_snapshot:
             return capacity.quota
@@ -144,7 +144,7 @@ async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
 
 async def delete(secret: Secret, handle: CsiHandle) -> None:
     """Delete a volume or a snapshot. Succeeds if it does not exist. Raises ClientError."""
-    async with opened(secret, handle.volume, handle.directory) as tree:
+    async with open_tree(secret, handle.volume, handle.directory) as tree:
         if tree is not None:
             await catalog.erase(tree, handle)
 
@@ -189,7 +189,7 @@ async def _snapshot_to_mount(tree: ControllerTree, request: VolumeRequest) -> Ca
 
 async def _prepare(tree: ControllerTree, request: VolumeRequest, entry: CatalogEntry) -> None:
     parameters, staged = request.parameters, await tree.child(entry.ino, DATA)
-    if staged is None and await tree.xattr(entry.ino, MADE):
+    if staged is None and await tree.xattr(entry.ino, DATA_INODE):
         return  # it was published; an empty directory must not replace it
     if staged is None and await tree.find(entry.path):
         raise _occupied(entry)  # fail before the clone, which may take long
@@ -204,18 +204,18 @@ async def _prepare(tree: ControllerTree, request: VolumeRequest, entry: CatalogE
     await tree.limit(ino, request.capacity.quota, parameters.inodes or implied_inodes(request.capacity.quota))
     if parameters.policy:
         await tree.set_policy(joined(request.handle.entry, DATA), ino, parameters.policy)
-    await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
+    await tree.set_xattr(entry.ino, DATA_INODE, b"%d" % ino, once=True)
 
 
 async def _copy(tree: ControllerTree, source: CsiHandle, entry: CatalogEntry, capacity: Capacity) -> int:
-    source_entry, source_ino = await catalog.existing(tree, source)
+    source_entry, source_ino = await catalog.require_entry(tree, source)
     _require_capacity(await catalog.size_of(tree, source_entry, source_ino), capacity)
     await tree.clone(source_ino, entry.ino, DATA)
     if (clone := await tree.child(entry.ino, DATA)) is None:
         raise catalog.not_found(str(source), source.kind)
     permissions = await tree.permissions(clone)
     claim = source_entry.path.partition(f"/{SNAPSHOTS}/")[0]
-    barriers = barriers_left(await tree.permissions_above(claim), await tree.permissions_above(entry.path), 0)
+    barriers = lost_barriers(await tree.permissions_above(claim), await tree.permissions_above(entry.path), 0)
     if permissions.copied_by(0, barriers) != permissions:  # only warn, because the claim's pods need these permissions
         _log.warning(
             "the copy of a claim may admit more users than its source; restrict the directory of its class",
@@ -232,7 +232,7 @@ def _require_capacity(used: int, capacity: Capacity) -> None:
 
 async def _publish(tree: ControllerTree, entry: CatalogEntry) -> int:
     parent, name = posixpath.split(entry.path)
-    await tree.move(entry.ino, DATA, await catalog.parents(tree, parent), name)
+    await tree.move(entry.ino, DATA, await catalog.make_directories(tree, parent), name)
     if ino := await catalog.data_of(tree, entry):
         return ino
     if await tree.child(entry.ino, DATA):

@@ -1,7 +1,7 @@
-"""The backups of the chart's cluster: their recovery key, and what the first pod does if the store already has some.
+"""The backups of the chart's cluster: their recovery key, and how the first pod handles existing backups.
 
-A restore needs a *ticket* in the chart's value backup.restore: the ID of an archive, and the number of its newest timeline.
-The restored cluster begins the next timeline. So a ticket works once, and is harmless if it stays in the values.
+A restore needs a *ticket* in the chart's value backup.restore: the ID of an archive, and the number of its newest timeline. The
+restored cluster begins the next timeline. So a ticket works once, and is harmless if it stays in the values.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class RestoreFailed(ClientError):
 
 
 @dataclass(frozen=True, slots=True)
-class Values:
+class BackupValues:
     """The backup settings from the chart's values.
 
     `stores` holds the URL of the backup store, followed by that of the first volume's store. `ticket` and `until_ns` select
@@ -90,7 +90,7 @@ async def recovery_key(kubernetes: api.Api, cluster: AdminClient) -> bytes:
     return key
 
 
-def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
+def turn_on(cluster: AdminClient, values: BackupValues, key: bytes) -> None:
     """Make the cluster write its backups to the chart's store, and wait until they are there. Raises ClientError."""
     settings = backup_setup.change(cluster, values.stores[0], key, say)
     if settings.groups_behind:
@@ -99,7 +99,7 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
     say(f"the cluster's backups go to {settings.store}")
     say(f"a restore needs the recovery key {key_id(key)} in the Secret {SECRET}; keep a copy of it outside Kubernetes")
     if values.ticket:
-        with source.of_cluster(settings) as backup_source:
+        with source.open_cluster_archive(settings) as backup_source:
             if ticket_of(backup_source.archive) == values.ticket:
                 raise ClientError(
                     "the chart's value backup.restore names backups that were not restored, because a cluster still runs here. "
@@ -110,7 +110,7 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
 # --- for the first pod ---
 
 
-def select_archive(values: Values, key_file: Path) -> FoundArchive | None:
+def select_archive(values: BackupValues, key_file: Path) -> FoundArchive | None:
     """Return the archive that the ticket names, or None if the stores contain no backups.
 
     Raises ClientError if the stores are unreachable, or contain only other backups.
@@ -145,7 +145,7 @@ def restore(location: FoundArchive, key_file: Path, data: Path, node: NodeSettin
     """
     say(f"restoring the cluster from {location.url}")
     try:
-        with source.in_store(location.url, location.archive, key_file) as backup_source:
+        with source.open_store_archive(location.url, location.archive, key_file) as backup_source:
             report = cluster_restore.restore(
                 backup_source, cluster_restore.ClusterRestoreOptions(data, node, until_ns=until_ns), silent
             )

@@ -85,7 +85,7 @@ class _Issuer:
 
         With `hosts`, the certificate is for a node, otherwise for a client.
         """
-        if f"{stem}.key" in old and self._is_good(old.get(f"{stem}.crt", "")):
+        if f"{stem}.key" in old and self._needs_no_renewal(old.get(f"{stem}.crt", "")):
             return {}
         if hosts:
             certificates.make_node(self._directory, identity, hosts, days=self._days, clock=lambda: self._now_s)
@@ -93,7 +93,7 @@ class _Issuer:
             certificates.make_client(self._directory, identity, days=self._days, clock=lambda: self._now_s)
         return self._read(identity, stem)
 
-    def _is_good(self, pem: str) -> bool:
+    def _needs_no_renewal(self, pem: str) -> bool:
         try:
             old = x509.load_pem_x509_certificate(pem.encode())
         except ValueError:

@@ -32,7 +32,7 @@ class FirstPodOptions:
     """
 
     has_record: bool
-    values: backups.Values
+    values: backups.BackupValues
     key_file: Path
 
 
@@ -52,7 +52,7 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
     unfinished = data.with_name(f"{data.name}.joining")
     if unfinished.exists():  # no server has run on this directory
         shutil.rmtree(data, ignore_errors=True)
-        _mark(unfinished, present=False)
+        _set_marker(unfinished, present=False)
     if node_directory.is_node(data):
         return f"{node.name} has its data"
     with closing(AdminClient(others, tls=admin, hurried=True)) as cluster:
@@ -65,9 +65,9 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
         _require_empty(data)
         if old_member is not None:
             cluster.remove_member(node.name)
-        _mark(unfinished, present=True)
+        _set_marker(unfinished, present=True)
         joining.add(cluster, data, node)
-    _mark(unfinished, present=False)
+    _set_marker(unfinished, present=False)
     return f"{node.name} has joined the cluster" + (", in place of the member that lost its disk" if old_member else "")
 
 
@@ -75,9 +75,9 @@ def _bootstrap(data: Path, node: NodeSettings, first: FirstPodOptions, unfinishe
     """Restore the cluster or create one, unless this pod must wait."""
     if (archive := backups.select_archive(first.values, first.key_file)) is not None:
         _require_empty(data)
-        _mark(unfinished, present=True)
+        _set_marker(unfinished, present=True)
         summary = backups.restore(archive, first.key_file, data, node, first.values.until_ns)
-        _mark(unfinished, present=False)
+        _set_marker(unfinished, present=False)
         return summary
     if first.values.ticket or first.has_record:
         reason = "backup.restore is set" if first.values.ticket else "the ConfigMap keelfs-cluster says that there was one"
@@ -85,7 +85,7 @@ def _bootstrap(data: Path, node: NodeSettings, first: FirstPodOptions, unfinishe
             f"no other pod is ready, and {first.values.stores[0]} has no backups; check the chart's values store.url and "
             f"backup.store. This pod starts no new cluster, because {reason}"
         )
-    node_directory.found(data, node)
+    node_directory.found_new_cluster(data, node)
     return f"{node.name} is the first node of a new cluster"
 
 
@@ -94,7 +94,7 @@ def _require_empty(data: Path) -> None:
         raise ClientError(f"{data} is not empty, and does not belong to a node; delete this pod's claim and the pod")
 
 
-def _mark(path: Path, *, present: bool) -> None:
+def _set_marker(path: Path, *, present: bool) -> None:
     """Create or remove a marker file durably.
 
     If a removed marker reappeared after a power loss, `prepare` would delete the node's data.

@@ -20,7 +20,7 @@ from keelfs.admin.volume import formatting
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
-from keelfs.base.patience import patiently
+from keelfs.base.patience import call_with_retries
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
@@ -44,7 +44,7 @@ async def set_up(
     days: int,
     volume: str,
     settings: dict[str, Any],
-    backup: backups.Values,
+    backup: backups.BackupValues,
     operator: str,
     groups: int = 1,
 ) -> None:
@@ -63,7 +63,7 @@ async def set_up(
             secret.Secret.parse(secrets[issuing.ADMIN]).files() as tls,
             closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
         ):
-            await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
+            await _write_record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
             if volume:
                 await asyncio.to_thread(first_volume, cluster, volume, settings)
                 await set_up_backups(kubernetes, cluster, volume, backup)
@@ -96,10 +96,10 @@ async def _write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> is
 
 def _cluster_id(cluster: AdminClient) -> str:
     waiting = f"waiting for the pods of the StatefulSet {addresses.NAME}; see `kubectl logs {addresses.pod(0)} -c join`"
-    return patiently(cluster.members, _WAIT_S, tell=lambda _: say(waiting)).cluster_id
+    return call_with_retries(cluster.members, _WAIT_S, on_retry=lambda _: say(waiting)).cluster_id
 
 
-async def _record(kubernetes: api.Api, cluster_id: str) -> None:
+async def _write_record(kubernetes: api.Api, cluster_id: str) -> None:
     data = {"data": {"id": cluster_id}}
     if (config_map := await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace)) is None:
         await kubernetes.create(api.CONFIG_MAP, {"metadata": {"name": RECORD, "namespace": kubernetes.namespace}} | data)
@@ -107,7 +107,7 @@ async def _record(kubernetes: api.Api, cluster_id: str) -> None:
         await kubernetes.replace(api.CONFIG_MAP, config_map | data)
 
 
-async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str, values: backups.Values) -> None:
+async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str, values: backups.BackupValues) -> None:
     """Enable backups. The recovery key is saved in the Secret before the cluster receives it. Raises ClientError."""
     await asyncio.to_thread(_make_stores, values.stores[:1], volume)
     await asyncio.to_thread(backups.turn_on, cluster, values, await backups.recovery_key(kubernetes, cluster))
@@ -164,7 +164,7 @@ def _finalize(cluster: AdminClient) -> None:
 
     Creating the first volume also finalizes it, but not while a pod has joined whose server has not started yet.
     """
-    patiently(cluster.finalize, _WAIT_S, errno=errno.EBUSY, tell=lambda error: say(f"waiting: {error}"))
+    call_with_retries(cluster.finalize, _WAIT_S, errno=errno.EBUSY, on_retry=lambda error: say(f"waiting: {error}"))
 
 
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
 
-from keelfs.csi.node.record import NodeMountRecord, Staged, digest
+from keelfs.csi.node.record import NodeMountRecord, StagedVolume, digest
 from keelfs.csi.parameters import VolumeAttributes, in_snapshot
-from keelfs.csi.serving import READ_ONLY_MODES, CsiError, unsupported
+from keelfs.csi.serving import READ_ONLY_MODES, CsiError, unsupported_reason
 
 if TYPE_CHECKING:
     from keelfs.csi.node.host import Host
@@ -39,7 +39,7 @@ def target_path(host: Host, path: str) -> str:
 
 
 def access_mode(capability: csi.VolumeCapability) -> int:
-    if problem := unsupported(capability):
+    if problem := unsupported_reason(capability):
         raise CsiError(StatusCode.FAILED_PRECONDITION, problem)
     return capability.access_mode.mode
 
@@ -52,7 +52,7 @@ def group(capability: csi.VolumeCapability) -> int | None:
     return int(text) if text else None
 
 
-def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountRecord, Staged]:
+def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountRecord, StagedVolume]:
     """Return the record of the mount that a volume needs, and the volume's location in that mount.
 
     Volumes share a mount only if their Secrets, settings and options are equal.
@@ -61,7 +61,7 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
     mode, attributes = access_mode(request.volume_capability), VolumeAttributes.parse(request.volume_context)
     sharing = host.settings.for_mount(attributes.mount_attributes()).mount_sharing
-    if in_snapshot(attributes.path):  # only a mount of the snapshot itself finds it after its directory was removed
+    if in_snapshot(attributes.path):  # once the directory is removed, its snapshot can only be mounted directly
         sharing = "claim"
     settings = {**attributes.mount_attributes(), "mountSharing": sharing}
     options = host.settings.options(request.volume_capability.mount.mount_flags).words
@@ -82,4 +82,4 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
         attached=attributes.attached,
     )
     subpath = attributes.path.removeprefix(path).lstrip("/")
-    return record, Staged(staging_path=require_path(request.staging_target_path), mode=mode, path=subpath)
+    return record, StagedVolume(staging_path=require_path(request.staging_target_path), mode=mode, path=subpath)

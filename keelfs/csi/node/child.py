@@ -58,7 +58,7 @@ def usage(root: str, path: str) -> list[int]:
     return [*(count * stats.f_frsize for count in blocks), stats.f_files, stats.f_files - stats.f_ffree, stats.f_ffree]
 
 
-def give_to_group(root: str, path: str, group: int, replace: bool) -> None:
+def set_group(root: str, path: str, group: int, replace: bool) -> None:
     """Change a directory's group, and set the setgid bit so that new files inherit it.
 
     Unless `replace` is set, a directory that already has another group than root's is left unchanged.

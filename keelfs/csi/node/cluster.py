@@ -94,7 +94,7 @@ class Cluster:
         return str(created["metadata"]["uid"])
 
     async def delete_placeholder(self) -> bool:
-        """Free the slot and the resources that the node's placeholder pod reserves. Returns whether there was one."""
+        """Delete the node's placeholder pod, to free its slot and resources. Returns whether there was one."""
         names = [name for pod in await self.own_pods() if (name := pod["metadata"]["name"]).startswith(f"{PLACEHOLDER}-")]
         for name in names:
             await self._api.delete(api.POD, name, self.namespace, grace_s=0)

@@ -17,7 +17,7 @@ ROOT: Final = Path("/proc/1/root/sys/fs/cgroup")
 
 #: The values that the kubelet writes for a request of four cores, in v2 and v1.
 _WEIGHTS: Final = {"cpu.weight": 157, "cpu.shares": 4096}
-#: Guaranteed pods are directly below kubepods, the others below their class. The kubelet's --cgroup-root adds a level.
+#: Guaranteed pods are directly below kubepods, and the others below their QoS class. The kubelet's --cgroup-root adds a level.
 _PARENTS: Final = (
     "*kubepods*/*burstable*",
     "*kubepods*",

@@ -57,7 +57,7 @@ async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = 
         stack.push_async_callback(mounts.close)
         stack.push_async_callback(service.close)
         for mount in mounts:
-            await mount.spare_sought.wait()
+            await mount.spare_fetch_attempted.wait()
         add = csi_pb2_grpc.add_NodeServicer_to_server
         await stack.enter_async_context(
             serving(endpoint, lambda server: add(service, server), topology=bool(topology_keys), metrics=metrics)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from keelfs.csi.api import Json
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.record import NodeMountRecord, Staged
+    from keelfs.csi.node.record import NodeMountRecord, StagedVolume
 
 RECORD: Final = "record.json"
 _TICK_S: Final = 0.5
@@ -63,7 +63,7 @@ class NodeMount:
         self.home = home
         self.mountpoint = str(home / "mnt")
         self.credentials = Credentials.load(host.key_dir / home.name)
-        self.spare_sought = asyncio.Event()  # set after the first attempt to fetch the spare descriptor
+        self.spare_fetch_attempted = asyncio.Event()
         self._host = host
         self._key_dir = host.volume_key_dir(home.name)
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
@@ -80,7 +80,7 @@ class NodeMount:
     def save(self) -> None:
         write_private(self.home / RECORD, self.record.model_dump_json())
 
-    def use(self, credentials: Credentials) -> None:
+    def set_credentials(self, credentials: Credentials) -> None:
         """Save new credentials, and hand them to the mount pod. Raises ClientError and OSError."""
         credentials.save(self._host.key_dir / self.home.name)
         self.credentials = credentials
@@ -98,7 +98,7 @@ class NodeMount:
                 raise ClientError(message)
             await offered.terms(host, record)
             if record.volumes:
-                self.use(offered)
+                self.set_credentials(offered)
 
     @property
     def is_serving(self) -> bool:
@@ -117,7 +117,7 @@ class NodeMount:
             or f"the mount pod is starting; see kubectl describe pod {pod_reference}"
         )
 
-    async def serving(self, limit_s: float) -> None:
+    async def wait_until_serving(self, limit_s: float) -> None:
         """Wait until the mount serves. Raises ClientError after `limit_s`, or earlier if its start is known to have failed."""
         deadline_s = time.monotonic() + limit_s
         while not self.is_serving:
@@ -131,7 +131,7 @@ class NodeMount:
         bound = mount_table.mounted_at(target)
         return bound is not None and self._mounted is not None and bound.device == self._mounted.device
 
-    async def bind(self, staged: Staged, target: str) -> None:
+    async def bind(self, staged: StagedVolume, target: str) -> None:
         """Bind a staged volume to one of its targets, unless it is bound already. Raises ClientError."""
         if target in staged.targets and not self.is_bound(target):
             await ChildCall(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
@@ -173,7 +173,7 @@ class NodeMount:
             if not self._state.has_spare:
                 await self._state.fetch_spare()
         finally:
-            self.spare_sought.set()
+            self.spare_fetch_attempted.set()
         if self.is_serving:
             self._note_serving()
         if not self.record.volumes:
@@ -183,7 +183,7 @@ class NodeMount:
             await self._mount()
         if self._must_rebind and self.is_serving:
             await self._rebind()
-        await self._keep_pod()
+        await self._reconcile_pod()
         return False
 
     def _note_serving(self) -> None:
@@ -206,13 +206,13 @@ class NodeMount:
         return False
 
     async def _mount(self) -> None:
-        record, credentials = self.record, self._own_credentials()
+        record, credentials = self.record, self._require_credentials()
         self._mounted, record.served = None, False
         self.save()
         self._state.drop_spare()
         if mount_table.mounted_at(self.mountpoint):  # a first mount skips the child process
             await ChildCall(child.remove, self.mountpoint).result()
-        await self._pods.end()
+        await self._pods.delete_all()
         self._state.reset()
         credentials.write_for_pod(self._state, self._key_dir, self._host, record)
         with contextlib.suppress(FileExistsError):
@@ -223,7 +223,7 @@ class NodeMount:
         self._mounted, self._must_rebind = mount_table.mounted_at(self.mountpoint), True
 
     async def _rebind(self) -> None:
-        """Mount on top of the binds of a dead mount, because only that reaches running containers."""
+        """Bind the new mount on top of the dead mount's binds, because only such a mount propagates to running containers."""
         targets = [(staged, target) for staged in self.record.volumes.values() for target in staged.targets]
         dead = [(staged, target) for staged, target in targets if mount_table.mounted_at(target) and not self.is_bound(target)]
         self._must_rebind = False
@@ -236,8 +236,8 @@ class NodeMount:
         if dead:
             await self.warn("MountRecreated", _RECREATED)
 
-    async def _keep_pod(self) -> None:
-        host, secret = self._host, self._own_credentials().secret
+    async def _reconcile_pod(self) -> None:
+        host, secret = self._host, self._require_credentials().secret
         if host.labels is None:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
         inputs = host.settings, secret
@@ -251,7 +251,7 @@ class NodeMount:
         if is_new_failure and (self._pods.has_failure(Cause.OUT_OF_MEMORY) or not self.is_serving):
             await self.warn("MountRestarted", self._pods.message)
 
-    def _own_credentials(self) -> Credentials:
+    def _require_credentials(self) -> Credentials:
         if self.credentials is None:
             raise ClientError("the driver has lost the volume's Secret; restart the kubelet, which then sends it again")
         return self.credentials
@@ -277,12 +277,12 @@ class NodeMount:
             self._mounted = None
         if may_hold_data and (has_holder or state is not HolderState.ENDED):
             if not has_holder:
-                await self._keep_pod()
+                await self._reconcile_pod()
             return False
         if is_overdue and self.record.served:
             _log.error("no mount pod could store the last changes of a mount", mount=self.home.name, why=self.problem())
         await ChildCall(child.remove, self.mountpoint).result()
-        await self._pods.end()
+        await self._pods.delete_all()
         (self._host.key_dir / self.home.name).unlink(missing_ok=True)
         await remove_tree(self._key_dir)
         (self.home / RECORD).unlink(missing_ok=True)

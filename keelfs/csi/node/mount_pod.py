@@ -199,7 +199,7 @@ def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
 
 
 def needs_replacement(pod: Json) -> bool:
-    """Whether the pod will not serve again, or perhaps only after the kubelet's back-off."""
+    """Whether the pod will never serve again, or not before the kubelet's back-off has passed."""
     state = _container(pod).get("state", {})
     return (
         "deletionTimestamp" in pod["metadata"]

@@ -20,7 +20,7 @@ from keelfs.csi.node.child_calls import ChildCall
 from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mount import RECORD, NodeMount
-from keelfs.csi.node.record import NodeMountRecord, Staged, remove_tree
+from keelfs.csi.node.record import NodeMountRecord, StagedVolume, remove_tree
 from keelfs.tls.certificate_expiry import WARN_BEFORE_S
 
 #: The values of the Secrets that a periodic job has read, by name and namespace.
@@ -63,16 +63,14 @@ class Mounts:
     def of(self, volume_id: str) -> NodeMount | None:
         return next((mount for mount in self if volume_id in mount.record.volumes), None)
 
-    def add(self, volume_id: str, staged: Staged, record: NodeMountRecord, credentials: Credentials) -> NodeMount:
-        """Add a volume to the mount with the key of `record`, and create that mount if needed. Raises ClientError
-        and OSError.
-        """
+    def add(self, volume_id: str, staged: StagedVolume, record: NodeMountRecord, credentials: Credentials) -> NodeMount:
+        """Add a volume to the mount with the key of `record`, creating it if needed. Raises ClientError and OSError."""
         mount = next((candidate for candidate in self if candidate.record.key == record.key and candidate.record.volumes), None)
         if mount is None:
             mount = NodeMount(self._host, self._directory / secrets.token_hex(6), record)
             mount.home.mkdir(0o700)
             self._start(mount)
-            mount.use(credentials)
+            mount.set_credentials(credentials)
         mount.record.volumes[volume_id] = staged
         mount.save()
         return mount
@@ -95,20 +93,20 @@ class Mounts:
             key: name for key, name in self._secret_names.items() if key in {mount.record.key for mount in self}
         }
         for mount in self:
-            secret_error = await self._follow_secret(mount, secret_cache)
+            secret_error = await self._refresh_secret(mount, secret_cache)
             try:
                 await self._renew(mount, secret_error)
             except (ClientError, OSError) as error:
                 _log.error("cannot renew the token of a mount", mount=mount.home.name, why=str(error))
 
     async def renew_keys(self) -> None:
-        """Read the Secrets of encrypted mounts that do not serve. After a rotation, a new worker needs the new key."""
+        """Reread the Secrets of encrypted mounts that are not serving. After a key rotation, a new worker needs the new key."""
         secret_cache: _Secrets = {}
         for mount in self:
             if mount.credentials is not None and mount.credentials.secret.volume_keys and not mount.is_serving:
-                await self._follow_secret(mount, secret_cache)
+                await self._refresh_secret(mount, secret_cache)
 
-    async def _follow_secret(self, mount: NodeMount, secret_cache: _Secrets) -> str:
+    async def _refresh_secret(self, mount: NodeMount, secret_cache: _Secrets) -> str:
         """Update a mount with the current values of its Secret.
 
         If that fails, return the error as " (ERROR)", to be appended to a message. Otherwise return "".
@@ -138,7 +136,7 @@ class Mounts:
     async def _renew(self, mount: NodeMount, secret_error: str) -> None:
         if mount.credentials is None or not mount.record.volumes:
             return
-        mount.use(mount.credentials)
+        mount.set_credentials(mount.credentials)
         expires_s = mount.credentials.expires_s(self._host, mount.record)
         if expires_s < time.time() + WARN_BEFORE_S:
             advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{secret_error}"

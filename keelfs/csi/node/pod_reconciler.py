@@ -42,7 +42,7 @@ _log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Newest:
+class _NewestPod:
     """What the reconciler knows about the newest pod. Times are monotonic."""
 
     held_s: float  # when it last held the mount, or was created
@@ -65,7 +65,7 @@ class PodReconciler:
         self._record = record
         self._state = state
         self._save = save
-        self._newest = _Newest(time.monotonic())
+        self._newest = _NewestPod(time.monotonic())
         self._failures, self._created_s = 0, 0.0  # pods in a row that have not served, and when the last was created
         self._groups: dict[str, PodGroup | None] = {}  # by pod name; None if its cgroup was not found
         if record.pod_uid:
@@ -78,18 +78,20 @@ class PodReconciler:
         """
         record, status = self._record, self._state.status()
         holder = status.holder if self._state.has_holder() else ""
-        holds = bool(holder) and holder == record.pod
-        if holds:
+        newest_is_holder = bool(holder) and holder == record.pod
+        if newest_is_holder:
             self._newest.held_s = time.monotonic()
             if status.state is HolderState.SERVING:
                 self._failures, self.failure = 0, None
                 await self._delete(record.earlier_pods)
         await self._keep_weights(holder)
         self._notice_oom_kills()
-        stays = record.pod and self._newest.exists and not self._state.is_leaving(record.pod)
+        newest_is_usable = record.pod and self._newest.exists and not self._state.is_leaving(record.pod)
         if desired_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
             self._failures, self.failure = 0, None
-        elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod, is_served=bool(holder))):
+        elif newest_is_usable and (
+            newest_is_holder or not await self._is_lost(has_held=status.holder == record.pod, is_served=bool(holder))
+        ):
             return
         if await self._replace(desired, desired_digest, holder):
             # Keep the pod of the last holder even if it is dead. If the node has no slot for the new pod, the kubelet restarts
@@ -104,7 +106,7 @@ class PodReconciler:
     def has_failure(self, cause: Cause) -> bool:
         return self.failure is not None and self.failure.cause is cause
 
-    async def end(self) -> None:
+    async def delete_all(self) -> None:
         """Delete all pods. The next `reconcile` creates one."""
         if self._record.pod:
             self._record.earlier_pods.append(self._record.pod)
@@ -172,7 +174,7 @@ class PodReconciler:
             self.failure = PodFailure(Cause.OTHER, message)
             return False
         _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.message)
-        self._newest = _Newest(time.monotonic(), oom_kills=0)
+        self._newest = _NewestPod(time.monotonic(), oom_kills=0)
         self._groups[record.pod] = PodGroup(self._host.cgroup_root, record.pod_uid)
         self._save()
         return True

@@ -26,7 +26,7 @@ class PublishTarget(BaseModel):
     pod: dict[str, str]  # name, namespace and uid; empty if the caller did not name it
 
 
-class Staged(BaseModel):
+class StagedVolume(BaseModel):
     """A volume that uses the mount."""
 
     staging_path: str
@@ -48,7 +48,7 @@ class NodeMountRecord(BaseModel):
     options: list[str]
     attached: tuple[str, ...] = ()  # volumes that its token covers too
     squashed: bool = False
-    volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount is torn down
+    volumes: dict[str, StagedVolume] = {}  # by volume ID. Without any, the mount is torn down
     served: bool = False  # it has served requests, so it may hold data
     pod: str = ""  # the mount pod that should serve it
     pod_uid: str = ""
@@ -68,7 +68,7 @@ class NodeMountRecord(BaseModel):
         """The mount's own directory in a cache on the node or in a claim."""
         return f"mount-{self.owner}"
 
-    def directory_of(self, staged: Staged) -> tuple[str, str]:
+    def directory_of(self, staged: StagedVolume) -> tuple[str, str]:
         """The KeelFS volume and the path in it, without a slash at either end."""
         return self.volume, f"{self.path}/{staged.path}".strip("/")
 

@@ -19,7 +19,7 @@ from keelfs.csi import names
 from keelfs.csi.node import arguments, child
 from keelfs.csi.node.child_calls import LIMIT_S, ChildCall
 from keelfs.csi.node.credentials import Credentials
-from keelfs.csi.node.record import NodeMountRecord, PublishTarget, Staged
+from keelfs.csi.node.record import NodeMountRecord, PublishTarget, StagedVolume
 from keelfs.csi.parameters import VolumeAttributes
 from keelfs.csi.serving import READ_ONLY_MODES, CsiError, Mode, OneAtATime, require
 from keelfs.protos import csi_pb2 as csi
@@ -91,11 +91,11 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeStageVolumeResponse()
 
     async def _stage(
-        self, request: csi.NodeStageVolumeRequest, record: NodeMountRecord, staged: Staged, credentials: Credentials
+        self, request: csi.NodeStageVolumeRequest, record: NodeMountRecord, staged: StagedVolume, credentials: Credentials
     ) -> None:
         volume_id, mount = request.volume_id, self._mounts.of(request.volume_id)
         if mount is not None and mount.record.volumes[volume_id].ready:
-            _require_same(mount.record, mount.record.volumes[volume_id], record, staged)
+            _require_same_staging(mount.record, mount.record.volumes[volume_id], record, staged)
             try:
                 await mount.adopt(credentials)
             except ClientError as error:
@@ -108,14 +108,14 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             if self._mounts.of(volume_id) is None:
                 record.squashed = (await credentials.terms(self._host, record)).squash
             mount = self._mounts.add(volume_id, staged, record, credentials)
-            await mount.serving(self._host.times.stage_s)
+            await mount.wait_until_serving(self._host.times.stage_s)
             await self._warm_up(mount, staged, VolumeAttributes.parse(request.volume_context))
             staged.ready = True
             mount.save()
         finally:
             self._last_call_s[volume_id] = time.monotonic()
 
-    async def _warm_up(self, mount: NodeMount, staged: Staged, attributes: VolumeAttributes) -> None:
+    async def _warm_up(self, mount: NodeMount, staged: StagedVolume, attributes: VolumeAttributes) -> None:
         settings = self._host.settings.for_mount(attributes.mount_attributes())
         paths = [posixpath.join(staged.path, path.strip("/")) for path in settings.warmup.split(",") if path]
         if paths:
@@ -150,7 +150,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._usages.pop(volume_id, None)
         await self._mounts.release(mount, volume_id, self._host.times.unstage_s)
 
-    def _live_targets(self, staged: Staged) -> list[str]:
+    def _live_targets(self, staged: StagedVolume) -> list[str]:
         return [target for target in staged.targets if target in self._binding or mounted_at(target)]
 
     async def NodePublishVolume(self, request: csi.NodePublishVolumeRequest, context: object) -> csi.NodePublishVolumeResponse:
@@ -176,9 +176,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._binding.add(path)
         try:
             mount.save()
-            await mount.serving(LIMIT_S)
+            await mount.wait_until_serving(LIMIT_S)
             if group is not None and not target.read_only:
-                await _give_to_group(mount, staged, group)
+                await _apply_fs_group(mount, staged, group)
             await _bind(mount, staged, path)
         except ClientError:
             if not mounted_at(path):
@@ -189,7 +189,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     def _admit(
         self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: PublishTarget
-    ) -> tuple[NodeMount, Staged]:
+    ) -> tuple[NodeMount, StagedVolume]:
         """The mount and the staged volume to publish. Raises CsiError unless the volume may be published at `path`."""
         mount = self._mounts.of(request.volume_id)
         staged = mount.record.volumes[request.volume_id] if mount else None
@@ -265,7 +265,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         )
         return response
 
-    def _usage(self, volume_id: str, mount: NodeMount, staged: Staged) -> ChildCall:
+    def _usage(self, volume_id: str, mount: NodeMount, staged: StagedVolume) -> ChildCall:
         """Return the call that reads a volume's usage. Its pods share the call, so a hung mount blocks only one process."""
         began_s, call = self._usages.get(volume_id, (0.0, None))
         if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
@@ -274,7 +274,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return call
 
 
-def _require_same(record: NodeMountRecord, staged: Staged, new_record: NodeMountRecord, new_staged: Staged) -> None:
+def _require_same_staging(
+    record: NodeMountRecord, staged: StagedVolume, new_record: NodeMountRecord, new_staged: StagedVolume
+) -> None:
     """Raise CsiError if the volume is staged differently. Options and settings may differ, as they can change meanwhile."""
     is_same_use = (staged.staging_path, staged.mode, record.attached) == (
         new_staged.staging_path,
@@ -286,7 +288,7 @@ def _require_same(record: NodeMountRecord, staged: Staged, new_record: NodeMount
         raise CsiError(StatusCode.ALREADY_EXISTS, message)
 
 
-def _require_same_directory(record: NodeMountRecord, staged: Staged, attributes: VolumeAttributes) -> None:
+def _require_same_directory(record: NodeMountRecord, staged: StagedVolume, attributes: VolumeAttributes) -> None:
     """Raise CsiError if another directory is staged under this handle.
 
     The error does not name that directory, because it may belong to another tenant.
@@ -298,18 +300,18 @@ def _require_same_directory(record: NodeMountRecord, staged: Staged, attributes:
         raise CsiError(StatusCode.FAILED_PRECONDITION, message)
 
 
-async def _give_to_group(mount: NodeMount, staged: Staged, group: int) -> None:
+async def _apply_fs_group(mount: NodeMount, staged: StagedVolume, group: int) -> None:
     """Apply fsGroup to the volume's top directory only. If several nodes share it, the first group wins."""
     try:
         replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
-        await ChildCall(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()
+        await ChildCall(child.set_group, mount.mountpoint, staged.path, group, replace).result()
     except ClientError as error:
         if error.errno == errno.ETIMEDOUT:
             raise
         _log.info("fsGroup was not applied", mount=mount.home.name, why=str(error))  # the grant or an option forbids it
 
 
-async def _bind(mount: NodeMount, staged: Staged, path: str) -> None:
+async def _bind(mount: NodeMount, staged: StagedVolume, path: str) -> None:
     try:
         with contextlib.suppress(FileExistsError):
             os.mkdir(path, 0o750)

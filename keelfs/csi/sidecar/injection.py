@@ -19,7 +19,7 @@ from keelfs.csi.parameters import MountSettings, quantity
 from keelfs.csi.pod_options import ContainerOptions
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.sidecar import layout
-from keelfs.csi.sidecar.layout import MOUNTPOINT, Places, own_name
+from keelfs.csi.sidecar.layout import MOUNTPOINT, ClaimPaths, own_name
 from keelfs.csi.sidecar.sizing import Sizing
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def inject(
     names = {layout.PREPARE, layout.MOUNTER, *(own_name("fs", name) for name in settings)}
     present = {container["name"]: container for container in spec.get("initContainers") or () if container["name"] in names}
     if layout.INJECTED not in (pod["metadata"].get("labels") or {}):
-        _require_free(spec, names, {volume["name"] for volume in volumes})
+        _require_unused_names(spec, names, {volume["name"] for volume in volumes})
     spec["initContainers"] = [container for container in spec.get("initContainers") or () if container["name"] not in names]
     for container in _containers(spec):
         for mount in container.get("volumeMounts") or ():
@@ -89,9 +89,12 @@ def inject(
                 _redirect(mount, read_only[mount["name"]])
     sizing = Sizing.of(spec, limit_ranges)
     sidecars = [
-        _prepare(list(settings), template, sizing),
-        *(_file_system(name, mount_settings, template, read_only[name], sizing) for name, mount_settings in settings.items()),
-        _mounter(read_only, template, sizing),
+        _prepare_container(list(settings), template, sizing),
+        *(
+            _file_system_container(name, mount_settings, template, read_only[name], sizing)
+            for name, mount_settings in settings.items()
+        ),
+        _mounter_container(read_only, template, sizing),
     ]
     if present.keys() == names:
         sidecars = [present[sidecar["name"]] for sidecar in sidecars]
@@ -107,7 +110,7 @@ def _containers(spec: Json) -> list[Json]:
     return [*(spec.get("initContainers") or ()), *spec["containers"]]
 
 
-def _require_free(spec: Json, containers: set[str], volumes: set[str]) -> None:
+def _require_unused_names(spec: Json, containers: set[str], volumes: set[str]) -> None:
     for existing, reserved in ((_containers(spec), containers), (spec["volumes"], volumes)):
         if conflicts := {entry["name"] for entry in existing} & reserved:
             raise ClientError(f"the sidecars need the name {min(conflicts)}; rename that container or volume")
@@ -161,27 +164,29 @@ def _mount(part: str, volume: str, path: object, **extra_fields: object) -> Json
     return {"name": own_name(part, volume), "mountPath": str(path), **extra_fields}
 
 
-def _prepare(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json:
-    mounts = [_mount("data", volume, Places.of(volume).data, subPath=MOUNTPOINT) for volume in volumes]
+def _prepare_container(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json:
+    mounts = [_mount("data", volume, ClaimPaths.of(volume).data, subPath=MOUNTPOINT) for volume in volumes]
     return _container(layout.PREPARE, template, ["true"], mounts, resources=sizing.mounter())
 
 
-def _file_system(volume: str, claim_settings: MountSettings, template: Template, read_only: bool, sizing: Sizing) -> Json:
+def _file_system_container(
+    volume: str, claim_settings: MountSettings, template: Template, read_only: bool, sizing: Sizing
+) -> Json:
     """The container that serves a claim. Its URL comes from the Secret, because the claim may not be bound yet."""
     overrides = {
         key: value for layer in (template.defaults, claim_settings.mount_attributes()) for key, value in layer.items() if value
     }
-    settings, places = MountSettings.parse(DEFAULTS | overrides), Places.of()
-    script = f'set -f; exec keelfs mount $(cat {places.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")
+    settings, claim_paths = MountSettings.parse(DEFAULTS | overrides), ClaimPaths.of()
+    script = f'set -f; exec keelfs mount $(cat {claim_paths.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")
     cache_bytes = 0 if settings.cache == "none" else quantity(settings.cache_size or "0")
     arguments = [
         f"/{volume}",
-        f"--state-dir={places.state}",
+        f"--state-dir={claim_paths.state}",
         "--attach",
         "--cache-dir=/tmp/cache",
         f"--cache-size={cache_bytes}",
     ]
-    paths = {"state": places.state, "secret": places.secret, "key": layout.KEY_DIR, "cache": "/tmp"}
+    paths = {"state": claim_paths.state, "secret": claim_paths.secret, "key": layout.KEY_DIR, "cache": "/tmp"}
     container = _container(
         own_name("fs", volume),
         template,
@@ -195,12 +200,12 @@ def _file_system(volume: str, claim_settings: MountSettings, template: Template,
     return template.additions.added_to(container)
 
 
-def _mounter(read_only: Mapping[str, bool], template: Template, sizing: Sizing) -> Json:
+def _mounter_container(read_only: Mapping[str, bool], template: Template, sizing: Sizing) -> Json:
     mounts = []
     for volume in read_only:
-        places = Places.of(volume)
-        mounts.append(_mount("data", volume, places.data, mountPropagation="Bidirectional"))
-        mounts += (_mount("state", volume, places.state), _mount("secret", volume, places.secret))
+        paths = ClaimPaths.of(volume)
+        mounts.append(_mount("data", volume, paths.data, mountPropagation="Bidirectional"))
+        mounts += (_mount("state", volume, paths.state), _mount("secret", volume, paths.secret))
     probe = {"exec": {"command": ["test", "-e", str(layout.TOP / layout.READY)]}, "periodSeconds": 1, "timeoutSeconds": 10}
     return _container(
         layout.MOUNTER,

@@ -28,11 +28,11 @@ USER: Final = 65532  # the UID and GID of the unprivileged containers
 TOP: Final = Path("/keelfs")  # in our containers
 KEY_DIR: Final = TOP / "key"  # in a claim's own container: holds the key of an encrypted volume
 READY: Final = "ready"  # a file that is created in TOP once all claims are mounted
-MOUNTPOINT: Final = "mnt"  # in `Places.data`
+MOUNTPOINT: Final = "mnt"  # in `ClaimPaths.data`
 READ_ONLY: Final = ":ro"  # follows a volume in the mounter's arguments
 
 
-class Places(NamedTuple):
+class ClaimPaths(NamedTuple):
     """The directories of one claim in our containers. Each is a volume of the pod."""
 
     data: Path  # holds the mountpoint
@@ -40,13 +40,13 @@ class Places(NamedTuple):
     secret: Path
 
     @classmethod
-    def of(cls, volume: str = "", top: Path = TOP) -> Places:
+    def of(cls, volume: str = "", top: Path = TOP) -> ClaimPaths:
         """The paths for one volume; without `volume`, those in the claim's own container."""
         return cls(*(top / part / volume for part in cls._fields))
 
 
 def own_name(part: str, volume: str) -> str:
-    """The name of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of Places)."""
+    """The name of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of ClaimPaths)."""
     return shortened(f"keelfs-{part}-{volume}", 63)
 
 

@@ -42,15 +42,15 @@ class ClaimMount:
         self.has_served = False  # programs may use the current mount
         self._volume = argument.removesuffix(layout.READ_ONLY)
         self._read_only = argument != self._volume
-        self._places = layout.Places.of(self._volume, top)
-        self._path = str(self._places.data / layout.MOUNTPOINT)
+        self._paths = layout.ClaimPaths.of(self._volume, top)
+        self._path = str(self._paths.data / layout.MOUNTPOINT)
         self._clock = clock
 
     def run(self, stop: threading.Event) -> bool:
         """Keep the claim mounted until `stop`. Returns whether all data is stored then. Raises ClientError and OSError."""
-        with descriptors.listen(self._places.state / descriptors.SPARE_SOCKET, owner=(layout.USER, layout.USER)) as listener:
+        with descriptors.listen(self._paths.state / descriptors.SPARE_SOCKET, owner=(layout.USER, layout.USER)) as listener:
             mount = self._adopt() or self._mount()
-            while not self._keep(mount, listener, stop):
+            while not self._serve_spare(mount, listener, stop):
                 _log.error("the mount is lost; open files give errors", volume=self._volume)
                 mount.close()
                 mount = self._mount()
@@ -65,7 +65,7 @@ class ClaimMount:
         if (mounted := mount_table.mounted_at(self._path)) is None:
             return None
         self.has_served = True
-        fd = descriptors.fetch(self._places.state / descriptors.HOLDER_SOCKET)
+        fd = descriptors.fetch(self._paths.state / descriptors.HOLDER_SOCKET)
         return None if fd is None else kernel_mount.KernelMount(self._path, fd, mounted.device)
 
     def _mount(self) -> kernel_mount.KernelMount:
@@ -78,19 +78,19 @@ class ClaimMount:
                 kernel_mount.abort(self._path)
             else:
                 kernel_mount.unmount(self._path, dead=True)
-        with (self._places.secret / layout.OPTIONS).open(errors="replace") as file:
+        with (self._paths.secret / layout.OPTIONS).open(errors="replace") as file:
             options = CsiMountOptions.parse([file.read(_OPTIONS_BYTES_MAX), "ro" if self._read_only else ""])
         self.has_served = False
-        (self._places.state / STATUS_FILE).unlink(missing_ok=True)
+        (self._paths.state / STATUS_FILE).unlink(missing_ok=True)
         return kernel_mount.mount_over(self._path, options.for_kernel())
 
-    def _keep(self, mount: kernel_mount.KernelMount, listener: socket.socket, stop: threading.Event) -> bool:
+    def _serve_spare(self, mount: kernel_mount.KernelMount, listener: socket.socket, stop: threading.Event) -> bool:
         """Serve the spare descriptor until `stop` is set. Returns False if the mount is lost before that."""
         held_s = self._clock()
         while not stop.is_set():
             if descriptors.is_disconnected(mount.fd) or self._clock() - held_s > ABANDONED_S:
                 return False
-            _give(listener, mount.fd, _IDLE_STEP_S if self.has_served else _STEP_S)
+            _send_fd_if_requested(listener, mount.fd, _IDLE_STEP_S if self.has_served else _STEP_S)
             if self._has_holder():
                 held_s = self._clock()
                 if not self.has_served and self._state() is HolderState.SERVING:
@@ -106,8 +106,8 @@ class ClaimMount:
         period bounds it.
         """
         while self._has_holder():
-            _give(listener, mount.fd, _STEP_S)
-        status = read_status(self._places.state)
+            _send_fd_if_requested(listener, mount.fd, _STEP_S)
+        status = read_status(self._paths.state)
         if is_stored := status is not None and status.state is HolderState.ENDED and not status.error:
             _log.info("unmounted; all data is stored", volume=self._volume)
         else:
@@ -116,13 +116,13 @@ class ClaimMount:
 
     def _has_holder(self) -> bool:
         try:
-            descriptors.connect(self._places.state / descriptors.HOLDER_SOCKET, _IDLE_STEP_S).close()
+            descriptors.connect(self._paths.state / descriptors.HOLDER_SOCKET, _IDLE_STEP_S).close()
         except OSError:
             return False
         return True
 
     def _state(self) -> HolderState | None:
-        return status.state if (status := read_status(self._places.state)) else None
+        return status.state if (status := read_status(self._paths.state)) else None
 
 
 def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
@@ -146,6 +146,6 @@ def _run_or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
         os._exit(ExitCode.FAILURE)
 
 
-def _give(listener: socket.socket, fd: int, wait_s: float) -> None:
+def _send_fd_if_requested(listener: socket.socket, fd: int, wait_s: float) -> None:
     if select.select([listener], [], [], wait_s)[0] and not descriptors.give(listener, fd):
         time.sleep(descriptors.ACCEPT_PAUSE_S)

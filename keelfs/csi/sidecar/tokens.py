@@ -41,15 +41,15 @@ class NeededSecret(NamedTuple):
     secret: str
 
 
-class User(NamedTuple):
+class SidecarPod(NamedTuple):
     """A pod with sidecars."""
 
     name: str
     needs: tuple[NeededSecret, ...]
 
     @classmethod
-    def of(cls, pod: Json) -> User | None:
-        """Return the User for a pod, or None unless the pod is scheduled and was admitted with a privileged mounter."""
+    def of(cls, pod: Json) -> SidecarPod | None:
+        """Return a pod's record, or None unless the pod is scheduled and was admitted with a privileged mounter."""
         spec, metadata = pod["spec"], pod["metadata"]
         mounters = [container for container in spec.get("initContainers") or () if container["name"] == layout.MOUNTER]
         if not spec.get("nodeName") or not any(
@@ -69,7 +69,7 @@ class User(NamedTuple):
 @dataclass(slots=True)
 class _Schedule:
     due_s: float
-    pod: str = ""  # the uid of the newest user
+    pod: str = ""  # the UID of the newest pod that uses the Secret
     tried_s: float = float("-inf")
     failures: int = 0  # in a row
 
@@ -83,32 +83,32 @@ class Renewer:
     def __init__(self, api: Api, ttl_s: int, clock: Callable[[], float] = time.time) -> None:
         self._api, self._ttl_s, self._clock = api, ttl_s, clock
         self._schedules: dict[NeededSecret, _Schedule] = {}
-        self._users: dict[str, User] = {}
+        self._pods: dict[str, SidecarPod] = {}
 
     async def run(self) -> None:
         """Watch the pods and renew their Secrets, until cancelled."""
         pods = Informer(
-            self._api, kinds.POD, User.of, labels=layout.INJECTED, fields="status.phase!=Succeeded,status.phase!=Failed"
+            self._api, kinds.POD, SidecarPod.of, labels=layout.INJECTED, fields="status.phase!=Succeeded,status.phase!=Failed"
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(pods.run())
             while True:
                 if pods.changed.is_set():
                     pods.changed.clear()
-                    self.follow(dict(pods.by_uid))
+                    self.update_pods(dict(pods.by_uid))
                 await asyncio.gather(self.write_due(), asyncio.sleep(_ROUND_S))
 
-    def follow(self, users: dict[str, User]) -> None:
-        """Schedule the Secrets of these users, given by uid. A new pod causes a write: its Secret may have been deleted."""
+    def update_pods(self, pods: dict[str, SidecarPod]) -> None:
+        """Schedule the Secrets of these pods, keyed by UID. A new pod triggers a write, as its Secret may have been deleted."""
         now_s = self._clock()
         earlier, self._schedules = self._schedules, {}
-        for uid, user in users.items():
-            for need in user.needs:
+        for uid, pod in pods.items():
+            for need in pod.needs:
                 schedule = self._schedules.setdefault(need, earlier.get(need) or _Schedule(now_s))
                 schedule.pod = uid
-                if uid not in self._users:
+                if uid not in self._pods:
                     schedule.due_s = min(schedule.due_s, max(now_s, schedule.tried_s + _REWRITE_S))
-        self._users = users
+        self._pods = pods
 
     async def write_due(self) -> None:
         """Write the Secrets that are due, the most recently due first.
@@ -128,7 +128,7 @@ class Renewer:
             error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
             schedule.due_s, schedule.failures = now_s + _RETRY.delay_s(schedule.failures), schedule.failures + 1
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
-            pod = {"name": self._users[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}
+            pod = {"name": self._pods[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}
             message = f"no token for the claim {need.claim}: {error}"
             await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, "TokenFailed", message, warning=True)
         else:
@@ -178,7 +178,7 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     """The contents of a sidecar's Secret. `volume` is the spec of a PersistentVolume. Raises ClientError."""
     attributes = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
     forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
-    options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
+    options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.ClaimPaths.of().secret
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}

@@ -76,7 +76,10 @@ async def _body(request: Request) -> bytes:
 
 
 async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s: int, metrics: str = "") -> None:
-    """Serve until SIGTERM. The port, and the address `metrics`, open when the certificate is trusted. Raises ClientError."""
+    """Serve until SIGTERM. Raises ClientError.
+
+    `port` and the `metrics` address start listening only once the API server trusts the certificate.
+    """
     config = web_server.configure(application(api, template), None, None)
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     certificate = WebhookCertificate(api, config.ssl)

@@ -44,8 +44,8 @@ class KubernetesObserver:
         self._surveys: dict[frozenset[records.Limit], tuple[Survey, float]] = {}  # each with its expiry time
 
     @property
-    def trouble(self) -> str:
-        return next((informer.trouble for informer in self._informers.values() if informer.trouble), "")
+    def error(self) -> str:
+        return next((informer.error for informer in self._informers.values() if informer.error), "")
 
     async def wake(self, timeout_s: float = _LISTING_S) -> None:
         """Start the watches if necessary, and wait for their first lists. Call this at the start of each visit.
@@ -64,7 +64,7 @@ class KubernetesObserver:
                     if not informer.is_listed:
                         await informer.changed.wait()
         if not all(informer.is_listed for informer in self._informers.values()):
-            raise ClientError(self.trouble or "the lists of Kubernetes are still loading", exit_code=ExitCode.UNAVAILABLE)
+            raise ClientError(self.error or "the lists of Kubernetes are still loading", exit_code=ExitCode.UNAVAILABLE)
 
     def survey(self, limits: frozenset[records.Limit]) -> Survey:
         now_s = self._clock()

@@ -44,8 +44,8 @@ def _pinned_to(spec: Json) -> str:
 class PodContainer(NamedTuple):
     name: str
     waiting: str  # the reason, such as CrashLoopBackOff
-    ended: str  # the reason for its last failed exit, such as OOMKilled
-    ended_s: float
+    exit_reason: str  # the reason for its last failed exit, such as OOMKilled
+    exited_s: float
     detail: str  # its last line of output, or why it is waiting
     restarts: int
 
@@ -58,11 +58,11 @@ class PodContainer(NamedTuple):
         )
         last_line = termination.get("message", "").strip().rpartition("\n")[2] if termination.get("exitCode") else ""
         detail = abridged(last_line or waiting.get("message", ""), _TEXT_MAX) if "running" not in state else ""
-        ended = termination.get("reason", "") if termination.get("exitCode") else ""
+        exit_reason = termination.get("reason", "") if termination.get("exitCode") else ""
         return cls(
             status["name"],
             waiting.get("reason", ""),
-            ended,
+            exit_reason,
             _time_s(termination.get("finishedAt")),
             detail,
             status["restartCount"],
@@ -76,7 +76,7 @@ class Mounted(NamedTuple):
     volume: str
     path: str
     sharing: str
-    handle: str  # of its only PersistentVolume, if the sharing is by claim
+    handle: str  # the handle of its only PersistentVolume; empty if the mount is shared
 
 
 class Pod(NamedTuple):
@@ -222,7 +222,7 @@ class Limit(NamedTuple):
 
     volume: str
     path: str | None  # without a slash at either end; None if the visitor may not know it
-    mark: str  # of the PersistentVolume whose size it is, or ""
+    mark: str  # if this quota is the size of a PersistentVolume, that volume's `mark`; otherwise ""
     unit: str  # "bytes" or "inodes"
     is_reached: bool
 

@@ -143,11 +143,15 @@ def _out_of_memory(case: Case, pod: Pod) -> object:
     oom_events = (event for event in case.events if "OOMKilled" in event.message)
     containers = (container for candidate in (pod, *case.mounts) for container in candidate.containers)
     message = next((event.message for event in oom_events if _is_recent(case, event.last_s)), "")
-    return message or any(container.ended == "OOMKilled" and _is_recent(case, container.ended_s) for container in containers)
+    return message or any(
+        container.exit_reason == "OOMKilled" and _is_recent(case, container.exited_s) for container in containers
+    )
 
 
 def _lacks_memory(case: Case, pod: Pod) -> object:
-    is_looping = any(container.waiting == "CrashLoopBackOff" and container.ended == "OOMKilled" for container in pod.containers)
+    is_looping = any(
+        container.waiting == "CrashLoopBackOff" and container.exit_reason == "OOMKilled" for container in pod.containers
+    )
     is_blocked = case.is_starting and (case.messages or _event("MountRestarted")(case))
     return (is_looping or is_blocked) and _out_of_memory(case, pod)
 
@@ -159,7 +163,7 @@ def _lacks_capacity(case: Case, pod: Pod) -> object:
     return next((text for text in case.messages if "does not fit on its node" in text), "")
 
 
-def _used(limit: Limit) -> str:
+def _usage_text(limit: Limit) -> str:
     return f"its {limit.unit} are used up" if limit.is_reached else f"at least {NEARLY_FULL:.0%} of its {limit.unit} are used"
 
 
@@ -434,14 +438,14 @@ RULES: Final = (
         "down",
         "The claim is full",
         f"Writes that need more space fail. {_GROW}",
-        lambda case: case.own_limit and case.own_limit.is_reached and _used(case.own_limit),
+        lambda case: case.own_limit and case.own_limit.is_reached and _usage_text(case.own_limit),
     ),
     ProblemRule(
         "outer-full",
         "down",
         "The KeelFS volume or directory of the claim is full",
         "A larger request does not help. Delete files, or raise that limit with `keelfs volume set` or `keelfs quota set`.",
-        lambda case: (limit := case.outer_limit) and f"{limit.volume}:/{limit.path}: {_used(limit)}",
+        lambda case: (limit := case.outer_limit) and f"{limit.volume}:/{limit.path}: {_usage_text(limit)}",
     ),
     ProblemRule(
         "in-use",
@@ -462,7 +466,7 @@ RULES: Final = (
         "warn",
         "The claim is nearly full",
         _GROW,
-        lambda case: case.own_limit and _used(case.own_limit),
+        lambda case: case.own_limit and _usage_text(case.own_limit),
     ),
 )
 

@@ -68,7 +68,7 @@ class Row(Generic[T]):
         return any(text in name for name in names)
 
 
-def _places(volume: PersistentVolume) -> list[tuple[str, str]]:
+def _enclosing_directories(volume: PersistentVolume) -> list[tuple[str, str]]:
     """Return the (volume, path) of each directory whose limits apply to a PersistentVolume: its own and all ancestors."""
     if in_snapshot(volume.path):
         return []
@@ -158,7 +158,9 @@ class Survey:
             storage_class = classes.get(claim.storage_class)
             if volume or (claim.phase != "Bound" and (storage_class.is_ours if storage_class else claim.storage_class)):
                 own_limit = limits_by_mark.get((volume.volume, volume.mark)) if volume else None
-                outer_limit = next(filter(None, map(reached.get, _places(volume))), None) if volume and reached else None
+                outer_limit = (
+                    next(filter(None, map(reached.get, _enclosing_directories(volume))), None) if volume and reached else None
+                )
                 case = Case(
                     self.now_s,
                     self._events_of(claim, ""),
@@ -244,8 +246,7 @@ class Survey:
 
     def _events_of(self, subject: Pod | Claim, node: str) -> Sequence[WarningEvent]:
         events = self._events.get(subject.uid, ())
-        genuine = [
-            event for event in events if event.namespace == subject.namespace
-        ]  # anyone can write events in their own namespace
+        # Ignore events from other namespaces, because any tenant can write events in its own.
+        genuine = [event for event in events if event.namespace == subject.namespace]
         self._shown_events += (Row("events", subject.namespace, subject.name, node, event) for event in genuine)
         return genuine

@@ -17,7 +17,7 @@ from keelfs.gateway.record import CHECKSUM, META, STANDARD
 from keelfs.gateway.s3 import bucket_calls, multipart_calls, object_calls
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.call import S3Call
-from keelfs.gateway.s3.errors import S3Error, translated
+from keelfs.gateway.s3.errors import S3Error, to_s3_error
 from keelfs.gateway.s3.request import Reply, S3Request, document, elements, split
 from keelfs.gateway.s3.signature import UNSIGNED, SignatureChecker, signature_of
 from keelfs.gateway.serving import abort_connection, begin, is_gone, respond
@@ -115,7 +115,7 @@ class S3Gateway:
                 # Read the first piece before the headers are sent, while a failure can still become an error response.
                 first = reply.body if reply.stream is None else await anext(reply.stream, b"")
             except (FsError, S3Error) as cause:
-                error = translated(cause)
+                error = to_s3_error(cause)
                 notes.error = error.code
                 if error.status == 500:
                     log.warning(
@@ -155,6 +155,6 @@ async def _stream(scope: Scope, send: Send, reply: Reply) -> None:
         while reply.stream is not None and not is_gone(scope) and (piece := await anext(reply.stream, b"")):
             await send({"type": "http.response.body", "body": piece, "more_body": True})
     except FsError as error:
-        log.warning("a download was cut off", path=scope["path"], why=str(translated(error)))
+        log.warning("a download was cut off", path=scope["path"], why=str(to_s3_error(error)))
         abort_connection(scope)
     await send({"type": "http.response.body"})

@@ -116,7 +116,7 @@ class Body:
             self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED
         )
 
-    async def whole(self, max_bytes: int, *, checksums: bool = True) -> bytes:
+    async def read_all(self, max_bytes: int, *, checksums: bool = True) -> bytes:
         return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), max_bytes)])
 
     async def pieces(self, digests: BodyDigests, max_bytes: int) -> AsyncIterator[bytes]:

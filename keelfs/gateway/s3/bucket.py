@@ -80,13 +80,13 @@ class Bucket:
 
     # writing
 
-    async def unnamed(self, key: bytes) -> GatewayFile:
+    async def create_unnamed(self, key: bytes) -> GatewayFile:
         """Create an unnamed file for this key, in its nearest existing ancestor directory."""
         if key.endswith(b"/"):
             raise S3Error("InvalidArgument", "a key that ends with a slash is a directory, and can only be put without data")
         for _ in range(_ATTEMPTS):
             with ignoring(*GONE):
-                return await self.tree.unnamed(await self._parent(key, create=False))
+                return await self.tree.create_unnamed(await self._parent(key, create=False))
         raise FsError(errno.EAGAIN, "others keep removing the directory")
 
     async def publish(self, file: GatewayFile, key: bytes, object_record: ObjectRecord, condition: Condition) -> ObjectRecord:

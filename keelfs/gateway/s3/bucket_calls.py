@@ -42,7 +42,7 @@ async def list_buckets(call: S3Call) -> Reply:
 
 async def create_bucket(call: S3Call) -> Reply:
     """Create a bucket. As in us-east-1, this succeeds if the bucket already exists."""
-    await call.body.whole(_CONFIGURATION_MAX)
+    await call.body.read_all(_CONFIGURATION_MAX)
     if call.access.bucket and call.bucket_name != call.access.bucket.encode():
         raise S3Error("AccessDenied", f"this access key has only the bucket {call.access.bucket}")
     if not call.access.bucket and await call.tree.find((call.bucket_name,)) is None:
@@ -58,7 +58,7 @@ async def delete_bucket(call: S3Call) -> Reply:
     if not (bucket := await call.bucket()).top:
         raise S3Error("AccessDenied", "the bucket is the directory of this access key")
     parent, directory = await _top(call), await bucket.directory()
-    await call.tree.require_plain(parent, call.bucket_name, directory)
+    await call.tree.require_unprotected(parent, call.bucket_name, directory)
     await call.tree.remove_directory(parent, bucket.top, directory)
     for upload in call.uploads.of_bucket(call.bucket_name):
         async with upload.lock:

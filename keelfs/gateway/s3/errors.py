@@ -49,7 +49,7 @@ class S3Error(ClientError):
         self.status = _STATUS[code]
 
 
-def translated(error: FsError | S3Error) -> S3Error:
+def to_s3_error(error: FsError | S3Error) -> S3Error:
     if isinstance(error, S3Error):
         return error
     return S3Error(_OF_ERRNO.get(error.errno, "InternalError"), error.detail or os.strerror(error.errno))

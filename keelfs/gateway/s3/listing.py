@@ -114,7 +114,7 @@ class KeyPage:
                 self.prefixes.append(common)
                 self._after = common + _END
         elif key.endswith(b"/"):
-            subdirectory = await self.bucket.tree.listed(directory, item)
+            subdirectory = await self.bucket.tree.attr_of_entry(directory, item)
             if subdirectory is not None and is_directory(subdirectory):
                 return subdirectory
         elif key > self._after and self._reserve(key):
@@ -122,7 +122,7 @@ class KeyPage:
         return None
 
     async def _describe(self, directory: Attr, item: DirItem, key: bytes) -> ListedKey | None:
-        attr = await self.bucket.tree.listed(directory, item)
+        attr = await self.bucket.tree.attr_of_entry(directory, item)
         if attr is None or is_directory(attr):
             return None
         return ListedKey(key, attr.fields.size, attr.fields.mtime_s, (await record_of(self.bucket.tree, attr)).etag)

@@ -18,7 +18,7 @@ from keelfs.gateway.s3.bucket_calls import PAGE_MAX, display_key
 from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, part_number_of, receive_into, stored_headers
-from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
+from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parse_xml, timestamp
 from keelfs.gateway.s3.uploads import MultipartUpload, UploadPart
 from keelfs.gateway.tree import GONE, GatewayFile
 
@@ -32,7 +32,7 @@ def _upload(call: S3Call) -> MultipartUpload:
 
 async def create_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    (await bucket.unnamed(call.key)).close()  # fail early on a bad key or a missing permission
+    (await bucket.create_unnamed(call.key)).close()  # fail early on a bad key or a missing permission
     upload = call.uploads.begin(call.bucket_name, call.key, stored_headers(call), call.now_s, call.monotonic_s)
     return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
 
@@ -41,7 +41,7 @@ async def upload_part(call: S3Call) -> Reply:
     bucket, upload, part_number = await call.bucket(), _upload(call), part_number_of(call)
     is_copy = "x-amz-copy-source" in call.request.headers
     with contextlib.ExitStack() as stack:
-        file = stack.enter_context(await bucket.unnamed(call.key))
+        file = stack.enter_context(await bucket.create_unnamed(call.key))
         etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
         await file.sync()
         async with upload.lock:
@@ -74,14 +74,14 @@ async def _copy_into(call: S3Call, file: GatewayFile) -> str:
 
 async def complete_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    part_elements = parsed(await call.body.whole(XML_MAX, checksums=False)).findall("{*}Part")
+    part_elements = parse_xml(await call.body.read_all(XML_MAX, checksums=False)).findall("{*}Part")
     try:
         async with _upload(call).lock:
             object_record = await _complete(call, bucket, _upload(call), part_elements)
     except S3Error as error:
         attr = await bucket.find(call.key) if error.code == "NoSuchUpload" else None
         object_record = ObjectRecord("") if attr is None else await record_of(call.tree, attr)
-        # A match means a retry of a completed request.
+        # If the object came from this upload, the client is retrying a completed request, which must succeed.
         if not object_record.upload or object_record.upload != call.request.query["uploadId"]:
             raise
     result = elements(Location=quote(call.request.path), Bucket=call.bucket_name, Key=call.key, ETag=f'"{object_record.etag}"')
@@ -94,7 +94,7 @@ async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, part_
     size = sum(part.file.size for part in parts)
     if request_headers.get("x-amz-mp-object-size", str(size)) != str(size):
         raise S3Error("InvalidRequest", f"the parts have {size} bytes, which differs from x-amz-mp-object-size")
-    with await bucket.unnamed(call.key) as file:
+    with await bucket.create_unnamed(call.key) as file:
         with ignoring(*GONE):
             for part in parts:
                 await file.append_from(part.file, 0, part.file.size)
@@ -195,11 +195,8 @@ async def list_uploads(call: S3Call) -> Reply:
         )
     ]
     if 0 < max_uploads < len(uploads):
-        inner.append(
-            elements(
-                NextKeyMarker=display_key(call, uploads[max_uploads - 1].key), NextUploadIdMarker=uploads[max_uploads - 1].id
-            )
-        )
+        last = uploads[max_uploads - 1]
+        inner.append(elements(NextKeyMarker=display_key(call, last.key), NextUploadIdMarker=last.id))
     for upload in uploads[:max_uploads]:
         fields = elements(
             Key=display_key(call, upload.key), UploadId=upload.id, StorageClass="STANDARD", Initiated=timestamp(upload.begun_s)

@@ -14,8 +14,8 @@ from urllib.parse import unquote_to_bytes
 from keelfs.base.errors import FsError
 from keelfs.gateway.record import CHECKSUM, META, PARTS_MAX, STANDARD, ObjectRecord, Parts, is_value, matches, record_of
 from keelfs.gateway.s3.bucket import EMPTY_ETAG
-from keelfs.gateway.s3.errors import S3Error, translated
-from keelfs.gateway.s3.request import Reply, clamped, document, elements, nested, parsed, split, timestamp
+from keelfs.gateway.s3.errors import S3Error, to_s3_error
+from keelfs.gateway.s3.request import Reply, clamp_time, document, elements, nested, parse_xml, split, timestamp
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,7 +41,7 @@ _CONDITIONS: Final = ("if-match", "if-none-match")
 
 
 async def _object(call: S3Call, bucket: Bucket, key: bytes, *, opened: bool) -> tuple[Attr, ObjectRecord, GatewayFile | None]:
-    """The attributes, record and, if `opened`, file of a key. A directory has no GatewayFile."""
+    """Return a key's attributes, its record and, if `opened` is set, its open file. The file is None for a directory."""
     file = await bucket.tree.open_path(bucket.names(key)) if opened and not key.endswith(b"/") else None
     if file is not None:
         call.stack.enter_context(file)
@@ -115,7 +115,7 @@ async def get_object(call: S3Call) -> Reply:
         raise S3Error("InvalidRequest", "give either a Range or a partNumber")
     attr, object_record, file = await _object(call, await call.bucket(), call.key, opened=call.request.method == "GET")
     size = 0 if call.key.endswith(b"/") else attr.fields.size
-    headers = {"etag": f'"{object_record.etag}"', "last-modified": formatdate(clamped(attr.fields.mtime_s), usegmt=True)}
+    headers = {"etag": f'"{object_record.etag}"', "last-modified": formatdate(clamp_time(attr.fields.mtime_s), usegmt=True)}
     if not _is_modified(request_headers, "", attr, object_record.etag):
         return Reply(304, headers)
     is_same = request_headers.get("if-range", headers["etag"]) in headers.values()  # If-Range names the ETag or the date
@@ -198,10 +198,10 @@ async def put_object(call: S3Call) -> Reply:
         call.key.endswith(b"/")
         and request_headers.get("x-amz-decoded-content-length", request_headers.get("content-length", "0")) == "0"
     ):
-        await call.body.whole(0)
+        await call.body.read_all(0)
         await bucket.put_directory(call.key, headers)
         return Reply(headers={"etag": f'"{EMPTY_ETAG}"'})
-    with await bucket.unnamed(call.key) as file:
+    with await bucket.create_unnamed(call.key) as file:
         etag, checksums = await receive_into(call, file)
         object_record = await bucket.publish(
             file, call.key, ObjectRecord(etag, headers | checksums), bucket.condition(request_headers)
@@ -237,7 +237,7 @@ async def _copy_object(call: S3Call, bucket: Bucket) -> Reply:
     if call.key.endswith(b"/") and (source is None or not source.size):
         await bucket.put_directory(call.key, object_record.headers, origin)
     else:
-        with await bucket.unnamed(call.key) as file:
+        with await bucket.create_unnamed(call.key) as file:
             if source is not None:
                 file.origins.append(origin)
                 await file.append_from(source, 0, source.size)
@@ -259,7 +259,7 @@ async def delete_object(call: S3Call) -> Reply:
 
 async def delete_objects(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    root = parsed(await call.body.whole(XML_MAX))
+    root = parse_xml(await call.body.read_all(XML_MAX))
     objects = root.findall("{*}Object")
     if not 0 < len(objects) <= DELETES_MAX:
         raise S3Error("MalformedXML", f"one request deletes 1 to {DELETES_MAX} objects")
@@ -271,7 +271,7 @@ async def delete_objects(call: S3Call) -> Reply:
             async with slots:
                 await _delete_listed(bucket, key.encode(), element)
         except (FsError, S3Error) as error:
-            return nested("Error", elements(Key=key, Code=translated(error).code, Message=translated(error)))
+            return nested("Error", elements(Key=key, Code=to_s3_error(error).code, Message=to_s3_error(error)))
         return "" if is_quiet else nested("Deleted", elements(Key=key, VersionId=element.findtext("{*}VersionId")))
 
     return document("DeleteResult", await asyncio.gather(*map(delete, objects)))

@@ -104,16 +104,16 @@ def document(name: str, inner: Iterable[str], status: int = 200) -> Reply:
     return Reply(status, {"content-type": "application/xml"}, body.encode())
 
 
-def clamped(seconds: float) -> float:
+def clamp_time(seconds: float) -> float:
     """Clamp a file's time to the years 1970 to 9999, which all clients can parse."""
     return min(max(seconds, 0), 253402300799)
 
 
 def timestamp(seconds: float) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(clamped(seconds)))
+    return time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(clamp_time(seconds)))
 
 
-def parsed(body: bytes) -> ElementTree.Element:
+def parse_xml(body: bytes) -> ElementTree.Element:
     """Parse a body as XML. Raises S3Error."""
     try:
         text = body.decode()

@@ -76,7 +76,8 @@ class Uploads:
             upload.parts.popitem()[1].file.close()
 
     def expire(self, monotonic_s: float) -> None:
-        for upload in [
+        idle = [
             upload for upload in self._uploads.values() if monotonic_s - upload.used_s > IDLE_S and not upload.lock.locked()
-        ]:
+        ]
+        for upload in idle:
             self.end(upload)

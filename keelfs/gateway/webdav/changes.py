@@ -54,10 +54,10 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
     await tree.remove_directory(parent, names, attr)
 
 
-async def _require_plain(tree: Tree, parent: Attr, name: bytes, directory: Attr) -> None:
-    await tree.require_plain(parent, name, directory)
+async def _require_unprotected(tree: Tree, parent: Attr, name: bytes, directory: Attr) -> None:
+    await tree.require_unprotected(parent, name, directory)
     for subdirectory in (await tree.members(directory, MEMBERS_MAX, files=False)).items():
-        await on_own_stack(_require_plain(tree, directory, *subdirectory))
+        await on_own_stack(_require_unprotected(tree, directory, *subdirectory))
 
 
 async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
@@ -66,7 +66,7 @@ async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> 
         raise FsError(errno.EPERM, "the destination holds the source")
     old = await tree.find(target)
     if old is not None and is_directory(old):
-        await _require_plain(tree, await parent_of(tree, target), target[-1], old)
+        await _require_unprotected(tree, await parent_of(tree, target), target[-1], old)
     if old is not None and (is_directory(old) or is_directory(attr)):
         await remove(tree, target, old)
     return old is not None
@@ -127,7 +127,7 @@ async def copy(tree: Tree, source: Names, attr: Attr, target: Names, condition: 
         for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
             await on_own_stack(copy(tree, (*source, name), member, (*target, name), condition, deep=True))
         return
-    with await tree.open(attr) as original, await tree.unnamed(parent) as file:
+    with await tree.open(attr) as original, await tree.create_unnamed(parent) as file:
         file.origins.append(origin)
         await file.append_from(original, 0, original.size)
         await publish(tree, file, target, attr, condition)

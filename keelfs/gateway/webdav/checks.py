@@ -46,9 +46,8 @@ def prepare(environ: Environ) -> None:
             raise DAVError(400, "the Destination must be UTF-8, and without a query")
         environ["HTTP_DESTINATION"] = quote(decoded, "/:")
     range_match = _RANGE.fullmatch(environ.get("HTTP_RANGE", ""))
-    if range_match is None or (
-        range_match[2] and int(range_match[1]) > int(range_match[2])
-    ):  # WsgiDAV would send some other range
+    # Drop a malformed or unsupported Range, for which WsgiDAV would send the wrong bytes.
+    if range_match is None or (range_match[2] and int(range_match[1]) > int(range_match[2])):
         environ.pop("HTTP_RANGE", None)
 
 

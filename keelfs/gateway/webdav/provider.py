@@ -167,7 +167,9 @@ class _Resource:
     def _properties(self) -> dict[str, str]:
         if self._stored is None:
             tree, run = self.provider.tree, self.provider.run
-            self._stored = {} if lacks_xattrs(self.attr) else _usable(run(tree.attribute(self.attr, changes.PROPERTIES)))
+            self._stored = (
+                {} if lacks_xattrs(self.attr) else _parse_properties(run(tree.attribute(self.attr, changes.PROPERTIES)))
+            )
         return self._stored
 
     def get_properties(self, mode: str, *, name_list: list[str] | None = None) -> Any:
@@ -202,7 +204,7 @@ class _Resource:
             run(tree.set_attribute(self.attr, changes.PROPERTIES, json.dumps(properties).encode()))
 
 
-def _usable(stored: bytes) -> dict[str, str]:
+def _parse_properties(stored: bytes) -> dict[str, str]:
     """Parse the stored properties, and return the valid ones.
 
     A file's owner can set the attribute to anything, and that must not break listings.
@@ -279,7 +281,7 @@ class _File(_Resource, DAVNonCollection):  # type: ignore[misc]
 
     def writelines(self, pieces: Iterable[bytes]) -> None:
         tree, run, names = self.provider.tree, self.provider.run, _names(self.path)
-        file = run(tree.unnamed(run(changes.parent_of(tree, names))))
+        file = run(tree.create_unnamed(run(changes.parent_of(tree, names))))
         try:
             for piece in pieces:
                 run(file.append(piece))

@@ -58,20 +58,21 @@ class CloudAccount(Protocol):
         """Return the credentials, renewing them if they are about to expire. Only one thread calls this at a time."""
 
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
-        """Return the URL and the headers to send. Without TLS, they must include a checksum, so that the store rejects a
-        corrupted body.
+        """Return the URL and the headers to send.
+
+        Without TLS, the headers must include a checksum, so that the store rejects a corrupted body.
         """
 
-    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+    def obstore_config(self, secret: Secret) -> tuple[str, dict[str, Any]]:
         """Return the name of obstore's store class, and its configuration without the credentials."""
 
     def signer(self, secret: Secret) -> Signer: ...
 
-    def creation(self) -> tuple[BucketRequest, BucketRequest]:
+    def creation_requests(self) -> tuple[BucketRequest, BucketRequest]:
         """Return two requests: the first checks whether the bucket exists, and the second creates it."""
 
 
-def canonical(endpoint: str) -> str:
+def canonical_endpoint(endpoint: str) -> str:
     """Normalize an endpoint so that its host matches the Host header, which signatures cover."""
     url = urlsplit(endpoint)
     return f"{url.scheme}://{url.netloc.lower().removesuffix(_DEFAULT_PORTS[url.scheme])}{url.path.rstrip('/')}"
@@ -113,7 +114,7 @@ class Md5OnDemand:
         return response
 
 
-def location(region: str | None) -> list[bytes]:
+def create_bucket_body(region: str | None) -> list[bytes]:
     """Return the body of a request that creates a bucket in `region`."""
     constraint = f"<LocationConstraint>{region}</LocationConstraint>"
     return [f"<CreateBucketConfiguration>{constraint}</CreateBucketConfiguration>".encode()] if region else []

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from keelfs.base import extras, no_proxy
 from keelfs.base.log import quiet_library
-from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, md5_header, no_credentials, require_tls
+from keelfs.objects.cloud.account import BucketRequest, Secret, canonical_endpoint, md5_header, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import ObjectStoreError
@@ -40,7 +40,7 @@ class AzureAccount:
         self.has_keys = bool(self._key or self._signature or all(self._principal))
         self._identity: Any = None
         self._token, self._expires_s = "", 0.0
-        self._endpoint = canonical(bucket.endpoint or f"https://{bucket.owner}.blob.core.windows.net")
+        self._endpoint = canonical_endpoint(bucket.endpoint or f"https://{bucket.owner}.blob.core.windows.net")
         self.base = f"{self._endpoint}/{bucket.bucket}"
         if not self._key:
             require_tls(self.base)
@@ -74,13 +74,13 @@ class AzureAccount:
         signature = hmac.digest(base64.b64decode(secret["access_key"]), "\n".join(lines).encode(), "sha256")
         return url, headers | {"authorization": f"SharedKey {self._bucket.owner}:{base64.b64encode(signature).decode()}"}
 
-    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+    def obstore_config(self, secret: Secret) -> tuple[str, dict[str, Any]]:
         return "AzureStore", {"account_name": self._bucket.owner, "endpoint": self._endpoint, "use_emulator": False}
 
     def signer(self, secret: Secret) -> Signer:
         raise ObjectStoreError(f"{self._bucket.cloud.why_no_urls}; use --data-access direct", transient=False)
 
-    def creation(self) -> tuple[BucketRequest, BucketRequest]:
+    def creation_requests(self) -> tuple[BucketRequest, BucketRequest]:
         return BucketRequest("HEAD", query={"restype": "container"}), BucketRequest("PUT", query={"restype": "container"})
 
     def _new_token(self) -> tuple[str, float]:

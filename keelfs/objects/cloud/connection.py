@@ -109,10 +109,10 @@ class BucketConnection:
         account, secret = self.login()
         return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
 
-    def ask(
+    def send_with_retries(
         self, request: BucketRequest, action: str, missing: str | None = None, expected: Collection[int] = ()
     ) -> HttpResponse:
-        """Send a request, with retries."""
+        """Call `send`, and retry after transient errors."""
         return self.retried(lambda: self.send(request, action, missing, expected))
 
     def retried(self, call: Callable[[], T]) -> T:
@@ -267,8 +267,9 @@ class BucketConnection:
         return _stamps([*_key_files(self.bucket), *account.files])
 
     def _search_again(self, working: CloudAccount | None = None) -> None:
-        """Reload the credentials, and keep the old ones if none are found. `working` is the current account, or None if it has
-        failed.
+        """Reload the credentials, and keep the old ones if none are found.
+
+        `working` is the current account, or None if it has failed.
         """
         is_changed = self._account is not None and self._stamps != self._current_stamps(self._account)
         if is_changed or self._clock() >= self._searched_s + _RECHECK_S:

@@ -14,7 +14,14 @@ from crc32c import crc32c
 
 from keelfs.base import extras, no_proxy
 from keelfs.base.log import quiet_library
-from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials, require_tls
+from keelfs.objects.cloud.account import (
+    BucketRequest,
+    Secret,
+    canonical_endpoint,
+    create_bucket_body,
+    no_credentials,
+    require_tls,
+)
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import STALL_S
 from keelfs.objects.cloud.signing import Signer
@@ -35,7 +42,7 @@ class GcsAccount:
         self.has_keys = bool(self._key)
         self._credentials: Any = None
         self._project = bucket.owner
-        self._endpoint = canonical(bucket.endpoint or "https://storage.googleapis.com")
+        self._endpoint = canonical_endpoint(bucket.endpoint or "https://storage.googleapis.com")
         self.base = f"{self._endpoint}/{bucket.bucket}"
         self.files = (os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.expanduser(_GCLOUD_CREDENTIALS),)
         require_tls(self.base)
@@ -62,7 +69,7 @@ class GcsAccount:
             headers["x-goog-hash"] = f"crc32c={base64.b64encode(checksum.to_bytes(4)).decode()}"
         return url, headers
 
-    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+    def obstore_config(self, secret: Secret) -> tuple[str, dict[str, Any]]:
         return "GCSStore", {"base_url": self._endpoint}
 
     def signer(self, secret: Secret) -> Signer:
@@ -80,9 +87,9 @@ class GcsAccount:
             "GOOG4-RSA-SHA256", "X-Goog-", identity, scope, lambda _, text: credentials.sign_bytes(text), is_slow=True
         )
 
-    def creation(self) -> tuple[BucketRequest, BucketRequest]:
+    def creation_requests(self) -> tuple[BucketRequest, BucketRequest]:
         project = {"x-goog-project-id": self._project} if self._project else {}
-        return BucketRequest("HEAD"), BucketRequest("PUT", headers=project, body=location(self._bucket.region))
+        return BucketRequest("HEAD"), BucketRequest("PUT", headers=project, body=create_bucket_body(self._bucket.region))
 
     def _search(self) -> Any:
         import google.auth

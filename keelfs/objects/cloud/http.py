@@ -125,7 +125,7 @@ def proxy_for(url: str) -> str | None:
     return proxy if proxy is None or "://" in proxy else f"http://{proxy}"
 
 
-def authorities() -> str | None:
+def ca_bundle() -> str | None:
     """Return the path of a CA bundle to trust besides the system's, or None.
 
     If none is configured and Python cannot find the system's bundle, botocore's is used.
@@ -184,7 +184,7 @@ def _configured_bundle() -> str | None:
 def _tls() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_default_certs()
-    if (bundle := authorities()) is not None:
+    if (bundle := ca_bundle()) is not None:
         try:
             context.load_verify_locations(bundle)
         except OSError as error:

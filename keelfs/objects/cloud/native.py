@@ -162,7 +162,7 @@ def _is_key_preserved(key: str) -> bool:
 def _new_client(
     bucket: str, account: CloudAccount, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
 ) -> Any:
-    kind, config = account.native(secret)
+    kind, config = account.obstore_config(secret)
     # Always set a proxy. Otherwise obstore would interpret the proxy variables by its own rules.
     proxy = http.proxy_for(account.base)
     options: dict[str, Any] = {
@@ -173,7 +173,7 @@ def _new_client(
         "timeout": timedelta(seconds=3 * http.STALL_S),
         "default_headers": dict(headers),
     }
-    if not options["allow_http"] and (bundle := http.authorities()) is not None:
+    if not options["allow_http"] and (bundle := http.ca_bundle()) is not None:
         options["root_certificate"] = Path(bundle).read_text(errors="replace")
     # With a provider, obstore mixes in no credentials from the environment.
     return getattr(obstore.store, kind)(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from keelfs.base import no_proxy
-from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials
+from keelfs.objects.cloud.account import BucketRequest, Secret, canonical_endpoint, create_bucket_body, no_credentials
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import aws_config
 from keelfs.objects.cloud.signing import Signer, stamp_of
@@ -40,7 +40,7 @@ class S3Account:
         self.has_keys = self._explicit_secret is not None
         self.files = os.path.expanduser(os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")), aws_config()
         if bucket.endpoint and bucket.path_style:
-            self.base, self._region = f"{canonical(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION
+            self.base, self._region = f"{canonical_endpoint(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION
         else:
             region = _DEFAULT_REGION if bucket.endpoint else variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
             self.base, self._region = self._resolve_endpoint(bucket.region or region)
@@ -65,7 +65,7 @@ class S3Account:
         authorization = self.signer(secret).authorization(request.method, url, signed, digest.hexdigest(), stamp)
         return url, {**request.headers, **signed, "authorization": authorization}
 
-    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+    def obstore_config(self, secret: Secret) -> tuple[str, dict[str, Any]]:
         # The second name overrides AWS_ENDPOINT_URL_S3, which obstore would prefer to the first.
         endpoints = dict.fromkeys(("endpoint", "aws_endpoint_url_s3"), self.base)
         return "S3Store", {**endpoints, "virtual_hosted_style_request": True, "region": self._region}
@@ -74,10 +74,10 @@ class S3Account:
         sign, scope = partial(_sign, secret["secret_access_key"]), f"{self._region}/s3/aws4_request"
         return Signer("AWS4-HMAC-SHA256", "X-Amz-", secret["access_key_id"], scope, sign, secret.get("token", ""))
 
-    def creation(self) -> tuple[BucketRequest, BucketRequest]:
+    def creation_requests(self) -> tuple[BucketRequest, BucketRequest]:
         # S3 rejects the default region as a LocationConstraint.
         return BucketRequest("HEAD"), BucketRequest(
-            "PUT", body=location(None if self._region == _DEFAULT_REGION else self._region)
+            "PUT", body=create_bucket_body(None if self._region == _DEFAULT_REGION else self._region)
         )
 
     @cached_property
@@ -88,8 +88,9 @@ class S3Account:
         return Session(profile_name=self._profile or None)
 
     def _resolve_endpoint(self, region: str | None) -> tuple[str, str]:
-        """Return the bucket's URL and region. They are taken from a sample URL presigned by botocore, which knows
-        AWS's rules.
+        """Return the bucket's URL and region.
+
+        They are taken from a sample URL presigned by botocore, which knows AWS's rules for both.
         """
         from botocore.config import Config
 
@@ -101,7 +102,7 @@ class S3Account:
             with contextlib.closing(client):
                 sample = client.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": "sample"})
         scope = dict(parse_qsl(urlsplit(sample).query))["X-Amz-Credential"].split("/")
-        return canonical(sample.partition("/sample?")[0]), scope[-3]
+        return canonical_endpoint(sample.partition("/sample?")[0]), scope[-3]
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:

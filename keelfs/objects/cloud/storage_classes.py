@@ -13,7 +13,7 @@ from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.objects.cloud import faults, listing
 from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.connection import BucketConnection
-from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, once
+from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, without_retries
 
 #: How long S3 keeps a restored copy. A recall must move the object out of its archive within this time.
 RESTORED_DAYS: Final = 7
@@ -24,12 +24,12 @@ _IN_PROGRESS_CODES: Final = ("RestoreAlreadyInProgress", "BlobBeingRehydrated")
 def state_of(connection: BucketConnection, key: str) -> ObjectState:
     """Implement `ObjectClasses.state_of`."""
     bucket = connection.bucket
-    headers = connection.ask(BucketRequest("HEAD", bucket.prefix + key), f"look at {key}", key).headers
+    headers = connection.send_with_retries(BucketRequest("HEAD", bucket.prefix + key), f"look at {key}", key).headers
     name = headers.get(bucket.cloud.class_header, bucket.cloud.standard_class)[:64]
     restoring = headers.get("x-amz-restore", "")
     if 'ongoing-request="true"' in restoring or "x-ms-archive-status" in headers:
         return ObjectState(name, Availability.RESTORING)
-    # Intelligent-Tiering's archives set this header.
+    # An object in an archive tier of Intelligent-Tiering keeps its class, and has the header x-amz-archive-status.
     if name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers:
         return ObjectState(name, Availability.ONLINE)
     return ObjectState(name, Availability.RESTORED if 'ongoing-request="false"' in restoring else Availability.ARCHIVED)
@@ -58,7 +58,7 @@ def change_class(connection: BucketConnection, key: str, name: str) -> None:
             )
             raise ObjectStoreError(f"cannot {action}: {reason}", transient=False)
 
-    connection.retried(lambda: once(attempt))
+    connection.retried(lambda: without_retries(attempt))
 
 
 def restore(connection: BucketConnection, key: str) -> None:
@@ -75,7 +75,7 @@ def restore(connection: BucketConnection, key: str) -> None:
         days = f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in ARCHIVE_CLASSES else ""
         body = f'<RestoreRequest xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{days}</RestoreRequest>'
         request = BucketRequest("POST", bucket.prefix + key, {"restore": ""}, body=[body.encode()])
-    response = connection.ask(request, action, key, expected=(409,))
+    response = connection.send_with_retries(request, action, key, expected=(409,))
     if response.status == 409 and faults.code_of(response) not in _IN_PROGRESS_CODES:
         raise faults.refusal(response, action, key, is_secret=True)
 
@@ -86,8 +86,9 @@ def _set_tier(connection: BucketConnection, key: str, name: str) -> BucketReques
 
 
 def _copy(connection: BucketConnection, key: str, name: str) -> BucketRequest:
-    """Build the request that copies an object onto itself. A copy does not inherit encryption, so it needs the
-    upload headers.
+    """Build the request that copies an object onto itself.
+
+    A copy does not inherit the encryption settings, so it needs the headers of an upload.
     """
     bucket = connection.bucket
     copy_headers = {

@@ -24,7 +24,7 @@ from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.cloud.signing import Signer
-from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectState, ObjectStoreError, once, probe
+from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectState, ObjectStoreError, probe, without_retries
 
 _DELETE_BATCH: Final = 1000
 _ASK_REGION_S: Final = 60.0
@@ -37,8 +37,9 @@ _SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}
 
 
 class CloudStore:
-    """An ObjectStore in a bucket, with ObjectClasses and ClassUploads. Thread-safe. `keys` override the process's
-    credentials.
+    """An ObjectStore in a bucket, with ObjectClasses and ClassUploads. Thread-safe.
+
+    `keys` override the process's credentials.
     """
 
     def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
@@ -69,7 +70,7 @@ class CloudStore:
         etag = self._native.put(name, body, checksum, storage_class) if checksum is not None and self._has_etags else None
         if etag is None:
             request = BucketRequest("PUT", name, headers=self.bucket.headers_for(storage_class), body=body)
-            etag = self.connection.ask(request, f"write {key}").headers.get("etag", "")
+            etag = self.connection.send_with_retries(request, f"write {key}").headers.get("etag", "")
             self._has_etags = bool(etag)
         require_stored(body, etag, lambda: self._native.size(name) or self.size(key), f"write {key}")
 
@@ -91,7 +92,7 @@ class CloudStore:
         )
 
     def size(self, key: str) -> int:
-        response = self.connection.ask(BucketRequest("HEAD", self.bucket.prefix + key), f"look at {key}", key)
+        response = self.connection.send_with_retries(BucketRequest("HEAD", self.bucket.prefix + key), f"look at {key}", key)
         length = response.headers.get("content-length", "")
         if not length.isdecimal():
             raise ObjectStoreError(f"cannot look at {key}: the store does not report its size", transient=False)
@@ -131,15 +132,16 @@ class CloudStore:
         probe(self, reading)
 
     def make(self) -> bool:
-        """Create the bucket if it is missing, and return whether it was created. Permission to inspect the bucket is not
-        required.
+        """Create the bucket if it is missing, and return whether it was created.
+
+        This does not require permission to inspect the bucket.
         """
         name, connection = self.bucket.bucket, self.connection
-        head_request, _ = connection.login()[0].creation()
-        if connection.ask(head_request, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
+        head_request, _ = connection.login()[0].creation_requests()
+        if connection.send_with_retries(head_request, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
             return False  # writing to it will report any error
         action = f"make the bucket {name}, which does not exist"
-        response = connection.ask(connection.account().creation()[1], action, expected=(409,))
+        response = connection.send_with_retries(connection.account().creation_requests()[1], action, expected=(409,))
         if response.status == 409 and faults.code_of(response) not in _ALREADY_OURS:
             raise faults.refusal(response, action, None)
         return response.status != 409
@@ -154,7 +156,7 @@ class CloudStore:
         # call.
         if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
             with contextlib.suppress(ObjectStoreError):
-                once(lambda: self.size("probe-absent"))  # the response reveals the region
+                without_retries(lambda: self.size("probe-absent"))  # the response reveals the region
             self._asked_region_s = time.monotonic()
         return self.connection.signer()
 
@@ -164,7 +166,7 @@ class CloudStore:
 
     def _delete_one(self, name: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self.connection.ask(BucketRequest("DELETE", name), f"delete {name}", name)
+            self.connection.send_with_retries(BucketRequest("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
         """Return obstore's settings for the cheapest upload that is protected against corruption, or None if it offers none.
@@ -181,8 +183,9 @@ class CloudStore:
         return _SHA256_HEADER if self.connection.md5.is_needed else _SHA256
 
     def _refuses_a_wrong_crc64(self) -> bool | None:
-        """Test whether the store rejects a wrong CRC-64, since many ignore unknown checksums. Return None after a transient
-        error.
+        """Test whether the store rejects a wrong CRC-64, since many stores ignore unknown checksums.
+
+        Returns None after a transient error.
         """
         name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
         headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}

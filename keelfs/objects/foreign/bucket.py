@@ -31,7 +31,7 @@ class ObjectChanged(ObjectStoreError):
         super().__init__(f"{name} has been replaced", transient=False)
 
 
-class Foreign(NamedTuple):
+class ForeignObject(NamedTuple):
     """The attributes of a foreign object.
 
     A listing does not provide the version, the expiry or the mtime from the object's metadata. A large read does not provide
@@ -61,7 +61,7 @@ class ForeignBucket:
     def name(self, key: str) -> str:
         return self.place.name(key)
 
-    def pages(self) -> Iterator[list[Foreign]]:
+    def pages(self) -> Iterator[list[ForeignObject]]:
         """Yield the objects below the prefix in key order, up to 1000 at a time."""
         for page in listing.pages(self.connection, self.place.prefix, f"list {self.name(self.place.prefix)}"):
             # A listing may have milliseconds, but the headers of an object do not.
@@ -72,13 +72,13 @@ class ForeignBucket:
                 for entry in page
             ]
 
-    def head(self, key: str) -> Foreign:
+    def head(self, key: str) -> ForeignObject:
         """Describe an object. Raises ObjectMissing."""
-        response = self.connection.ask(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
+        response = self.connection.send_with_retries(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
         length = response.headers.get("content-length", "")
         return self._from_response(key, int(length) if length.isdecimal() else -1, response)
 
-    def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
+    def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, ForeignObject]:
         """Read exactly `length` (> 0) bytes, and describe the object. An empty `etag` or `version` matches any. Raises
         ObjectMissing, ObjectChanged."""
         conditions = ({"if_match": f'"{etag}"'} if etag else {}) | ({"version": version} if version else {})
@@ -100,7 +100,7 @@ class ForeignBucket:
         self._native.close()
         self.connection.close()
 
-    def _read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
+    def _read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, ForeignObject]:
         name, span = self.name(key), f"{start}-{start + length - 1}"
         headers = range_header(start, length) | ({"if-match": f'"{etag}"'} if etag else {})
         request = BucketRequest("GET", key, {self.place.cloud.version[1]: version} if version else {}, headers)
@@ -115,7 +115,7 @@ class ForeignBucket:
             raise ObjectStoreError(f"cannot read {name}: the store did not send bytes {span}", transient=False)
         return response.body, foreign
 
-    def _from_response(self, key: str, size: int, response: HttpResponse) -> Foreign:
+    def _from_response(self, key: str, size: int, response: HttpResponse) -> ForeignObject:
         header, cloud = response.headers.get, self.place.cloud
         uploaded_s, mtime = date_of(header("last-modified", "")), header(self._mtime_header, "")
         foreign = _make_foreign(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))
@@ -126,8 +126,8 @@ class ForeignBucket:
 
 def _make_foreign(
     key: str, size: int, uploaded_s: int, etag: str | None, mtime: str = "", version: str | None = None
-) -> Foreign:
-    return Foreign(
+) -> ForeignObject:
+    return ForeignObject(
         key,
         size,
         int(Decimal(mtime) * _GIGA) if _SECONDS.fullmatch(mtime) else uploaded_s * _GIGA,

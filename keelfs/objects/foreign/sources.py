@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from keelfs.base.buffers import Buffer
-    from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+    from keelfs.objects.foreign.bucket import ForeignBucket, ForeignObject
     from keelfs.objects.foreign.reference import Reference
 
 _KEELFS_KEY: Final = re.compile(r"(^|/)(_backups/|shared/owner$|chunks/\d+/\d+/\d+_\d+_\d+$)")
@@ -56,7 +56,7 @@ class Sources:
         matches = [url for url in map(BucketUrl.of, self.urls) if url.bucket == bucket and key.startswith(url.prefix)]
         return max((url for url in matches if scheme in ("", url.scheme)), key=lambda url: len(url.prefix), default=None)
 
-    def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, Foreign]:
+    def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, ForeignObject]:
         """Read `length` bytes at `start` within the referenced range, and return them with the object's attributes.
 
         Raises ObjectStoreError, but never ObjectMissing, which callers would take to mean that the slice was deleted.

@@ -12,6 +12,7 @@ from tests.kit.client.local_mount import USER
 
 
 async def answer(value):
+    """Return the result of a call that may have answered synchronously or with an awaitable."""
     return await value if hasattr(value, "__await__") else value
 
 
@@ -33,6 +34,7 @@ def at_once(value):
 
 
 async def make(fs: FileSystem, parent: int, name: bytes) -> int:
+    """Create and close an empty file, and return its inode number."""
     attr, opened = await fs.io.create(parent, name, 0o644, 0o022, os.O_WRONLY | os.O_CREAT, USER)
     assert fs.locks.flush(attr.ino, opened.fh, 0) is None
     fs.locks.release(attr.ino, opened.fh)

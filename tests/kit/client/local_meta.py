@@ -220,7 +220,7 @@ class LocalMeta:
 
     def send_frame(self, frame: pb.ClientFrame) -> None:
         self.leader.stream_handler.take(self._live, self._stream, frame.SerializeToString())
-        asyncio.get_running_loop().call_soon(lambda: self.session.take(self.hear()))
+        asyncio.get_running_loop().call_soon(lambda: self.session.take(self.drain_queue()))
 
     def send(self, request: pb.Request, *, change: bool, answer: Any = None) -> asyncio.Future[pb.Response]:
         future = self.session.submit(request, change=change, answer=answer)
@@ -230,7 +230,7 @@ class LocalMeta:
             responses = [pb.Response(id=request.id, errno=self.failures[op])]
         else:
             self.leader.stream_handler.take(self._live, self._stream, frame)
-            responses = self.hear()
+            responses = self.drain_queue()
         if op == "allocate_ids":
             self.session.take(responses)
             return future
@@ -241,11 +241,11 @@ class LocalMeta:
             asyncio.get_running_loop().call_soon(self.session.take, responses)
         return future
 
-    def hear(self, *, told: bool = True) -> list[pb.Response]:
-        """Drain the service's queue and return the responses. Notifications are delivered first, unless `told` is False."""
+    def drain_queue(self, *, notify: bool = True) -> list[pb.Response]:
+        """Drain the service's queue and return the responses. Notifications are delivered first, unless `notify` is False."""
         self._reap()
         frames = [pb.ServerFrame.FromString(raw) for raw in self._stream.gather()]
-        for notification in [queued for frame in frames for queued in frame.notifications if told]:
+        for notification in [queued for frame in frames for queued in frame.notifications if notify]:
             self.events.notification.emit(notification)
             if notification.HasField("recall"):
                 self.router.held.notified(notification)
@@ -263,7 +263,7 @@ class LocalMeta:
         """The requests by operation."""
         return Counter(request.WhichOneof("op") for request in self.sent)
 
-    def asked(self, op: str) -> list[Any]:
+    def requests_for(self, op: str) -> list[Any]:
         """The requests for one operation, in order."""
         return [getattr(request, op) for request in self.sent if request.WhichOneof("op") == op]
 
@@ -304,7 +304,7 @@ class LocalMeta:
         self._attach()
         self.events.reset.emit(reason)
 
-    def apply(self, op: ops.Op, session: int = 0, *, told: bool = True) -> ops.Result:
+    def apply(self, op: ops.Op, session: int = 0, *, notify: bool = True) -> ops.Result:
         """Apply an operation of the service itself or of another session, after this client has returned its leases."""
         self.router.held.return_all()
         for response in self.held:
@@ -312,26 +312,26 @@ class LocalMeta:
         (result,) = self.writes.apply(ops.Item(session, 0, 0, op))
         if result.errno:
             raise FsError(result.errno, result.detail)
-        self.hear(told=told)
+        self.drain_queue(notify=notify)
         return result
 
-    def foreign(self, *, told: bool = True, **op: object) -> ops.Result:
-        """Apply another mount's change. If `told` is False, this client does not receive the notification."""
+    def foreign(self, *, notify: bool = True, **op: object) -> ops.Result:
+        """Apply another mount's change. If `notify` is False, this client does not receive the notification."""
         [(kind, message)] = op.items()
-        return self.apply(wire.CHANGES[kind].decode(message), self.other, told=told)
+        return self.apply(wire.CHANGES[kind].decode(message), self.other, notify=notify)
 
-    def foreign_write(self, ino: int, content: bytes, *, told: bool = True) -> None:
+    def foreign_write(self, ino: int, content: bytes, *, notify: bool = True) -> None:
         """Replace a file's contents as another mount."""
         slice_id = self.apply(ops.AllocateIds(SLICES, 1), self.other).first
         piece = pb.NewSlice(slice=slice_id, size=len(content), len=len(content), data=content)
-        self.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=0), told=told)
-        self.foreign(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]), told=told)
+        self.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=0), notify=notify)
+        self.foreign(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]), notify=notify)
 
     def populate(self, parent: int, names: list[bytes]) -> None:
         """Create files without notifying the client, as if they had existed before it connected."""
         cred = ops.Cred(0, 0, skip_checks=True)
         self.writes.apply(*[ops.Item(0, 0, 0, ops.Create(parent, name, 0o644, 0, True, cred)) for name in names])
-        self.hear(told=False)
+        self.drain_queue(notify=False)
 
     # The service's state
 
@@ -358,7 +358,6 @@ class LocalMeta:
         content = bytearray(layout.inode.size)
         for extent in layout.chunks.get(0, ()):
             if extent.inline:
-                content[extent.pos : extent.pos + extent.length] = layout.inline[extent.slice][
-                    extent.off : extent.off + extent.length
-                ]
+                data = layout.inline[extent.slice][extent.off : extent.off + extent.length]
+                content[extent.pos : extent.pos + extent.length] = data
         return bytes(content)

@@ -145,8 +145,8 @@ class ToyFilesystem:
         ino = self.node(parent).entries.get(name)
         return None if ino is None else self.attr(self.nodes[ino])
 
-    def looks_again(self, pid: int) -> None:
-        self.calls.append(("looks_again", pid))
+    def expect_repeated_lookups(self, pid: int) -> None:
+        self.calls.append(("expect_repeated_lookups", pid))
 
     def forget(self, inodes: Sequence[int]) -> None:
         self.forgotten.extend(inodes)

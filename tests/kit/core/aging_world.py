@@ -32,6 +32,7 @@ class AgingWorld(World):
         self.waited_ns += days * DAY_NS
 
     def place(self, path: str) -> tuple[Ino, bytes]:
+        """Return the parent's inode number and the last name of a path."""
         return self.resolve(posixpath.dirname(path)), posixpath.basename(path).encode()
 
     def make(self, *paths: str, uid: int = 0, size: int = 1) -> None:

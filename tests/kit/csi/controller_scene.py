@@ -90,6 +90,7 @@ class Scene:
         return answer
 
     async def place(self, path: str) -> dict[str, Any]:
+        """Return the `parent` and `name` fields of a request for this path."""
         parent, _, name = path.rpartition("/")
         return {"parent": await self.ino(parent), "name": name.encode()}
 
@@ -101,7 +102,7 @@ class Scene:
         await self.change(rename=pb.Rename(**await self.place(path), parent2=target["parent"], name2=target["name"]))
 
     async def fill(self, path: str, size: int) -> int:
-        """Create a file that takes this space; returns the errno."""
+        """Create a file and allocate `size` bytes for it. Returns the errno of the allocation."""
         await self.change(mknod=pb.MkNod(**await self.place(path), mode=stat.S_IFREG | 0o644))
         return (await self.root.change(fallocate=pb.Fallocate(ino=await self.ino(path), length=size))).errno
 
@@ -128,7 +129,7 @@ class Scene:
         return {" ".join([snapshot.name.decode(), *snapshot.holds]) for snapshot in snapshots}
 
     async def state(self) -> set[str]:
-        """Everything that a call could leak, once the controller's sessions have ended."""
+        """Wait until the controller's sessions have closed, and return every resource that a call could leak."""
         leader = self.site.server.leader_state
         assert leader is not None
         await until(lambda: len(list(leader.sessions)) == 1, "the end of the controller's sessions")

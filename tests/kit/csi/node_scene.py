@@ -131,7 +131,7 @@ class Scene:
 
         return self.begin(*arguments, **fields).result()
 
-    def insist(self, *arguments: Any, **fields: Any) -> None:
+    def call_until_ok(self, *arguments: Any, **fields: Any) -> None:
         """Retry a call until it succeeds, as the kubelet does."""
 
         def succeeds() -> bool:
@@ -142,14 +142,16 @@ class Scene:
         wait_for(succeeds, f"the success of {arguments}", every_s=0.1)
 
     def use(self, volume: str = "a", pod: str = "p1", given: dict[str, str] | None = None, **fields: Any) -> Path:
+        """Stage and publish a volume, and return its path in the pod."""
         self.call("StageVolume", volume, pod, given, **fields)
         self.call("PublishVolume", volume, pod, given, **fields)
         return self.target(volume, pod)
 
     def leave(self, volume: str = "a", *pods: str) -> None:
+        """Unpublish a volume from these pods, and unstage it."""
         for pod in pods or ("p1",):
-            self.insist("UnpublishVolume", volume, pod)
-        self.insist("UnstageVolume", volume)
+            self.call_until_ok("UnpublishVolume", volume, pod)
+        self.call_until_ok("UnstageVolume", volume)
 
     def target(self, volume: str = "a", pod: str = "p1") -> Path:
         return self.directory / "pods" / pod / volume / "mount"

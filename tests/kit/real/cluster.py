@@ -80,11 +80,11 @@ def keelfs(
     check: bool = True,
     env: Mapping[str, str] | None = None,
     network: str = "",
-    said: str = "",
+    stdin: str = "",
 ) -> subprocess.CompletedProcess[str]:
-    """Run the `keelfs` command as a user would. `network` is the path of a network namespace, and `said` is standard input."""
+    """Run the `keelfs` command as a user would. `network` is the path of a network namespace, and `stdin` is standard input."""
     _require_fuse_for(arguments)
-    process = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said)
+    process = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, stdin)
     assert not check or process.returncode == 0, f"{arguments}: exit {process.returncode}\n{process.stdout}{process.stderr}"
     return process
 
@@ -120,9 +120,7 @@ async def connect(url: str, name: str = "test") -> MetaClient:
 
 
 def reach_through(port: int) -> None:
-    """Make commands present this user's certificate at this port of 127.0.0.1 too, which forwards to one of the
-    user's servers.
-    """
+    """Make commands use this user's certificate for a local port that forwards to one of the user's servers."""
     own_certificates.remember([f"127.0.0.1:{port}"], own_certificates.own_note())
 
 
@@ -248,7 +246,7 @@ class Cluster:
                 node.send_signal(signal_number)
         for node in self.nodes.values():
             node.stop()
-        processes.end(
+        processes.stop_holders(
             group_directory.lock(directory)
             for node in self.plan.nodes
             for directory in local_plan.group_servers(self.plan.data(node))
@@ -385,7 +383,7 @@ class Cluster:
     def view(self) -> ClusterView | None:
         """Return the status of every node, or None if no node answers."""
         try:
-            return cluster_view.look(self.plan.admin_addresses, self.connect)
+            return cluster_view.query_group(self.plan.admin_addresses, self.connect)
         except ClientError:
             return None
 

@@ -154,7 +154,7 @@ class Worker:
             self._close(handle)
 
     def unlink_open(self) -> None:
-        """A file without a name stays readable and writable, whatever happens to the server meanwhile."""
+        """Check that an open, unlinked file stays readable and writable, whatever happens to the server meanwhile."""
         handle = self._create(path := self._new_path())
         self._write(handle)
         if self._rng.random() < 0.5:

@@ -91,7 +91,7 @@ class Rounds:
 
         wait_for(mounted, "a mount")
 
-    def life(self) -> None:
+    def run_round(self) -> None:
         """Run one round of load, and verify the files.
 
         The server is killed a few times, which the load must not notice. Then the load stops cleanly, or its mount is killed.

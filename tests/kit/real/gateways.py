@@ -116,6 +116,7 @@ class Gateway:
     def signed(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] = {}, key: str = "team"
     ) -> dict[str, str]:
+        """Return the headers of a request, signed with SigV4."""
         request = AWSRequest(method, self.url + path, dict(headers), body)
         S3SigV4Auth(Credentials(key, SECRET), "s3", "us-east-1").add_auth(request)
         return {"Host": f"127.0.0.1:{self.port}", "Content-Length": str(len(body)), **request.headers}
@@ -128,6 +129,7 @@ class Gateway:
             return answer.status, answer.read()
 
     def raw(self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] = {}) -> tuple[int, bytes]:
+        """Sign and send a request without boto3. Returns the status and the body."""
         return self.send(method, path, self.signed(method, path, body, headers), body)
 
     def begin(self, method: str, path: str, headers: Mapping[str, str], partial_body: bytes = b"") -> socket.socket:

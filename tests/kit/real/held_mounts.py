@@ -53,7 +53,7 @@ class Held:
         assert pid is not None
         return pid
 
-    def serves(self, takeovers: int = 0) -> None:
+    def wait_until_serving(self, takeovers: int = 0) -> None:
         """Wait until a worker is serving and at least `takeovers` takeovers have happened."""
         wait_for(
             lambda: (status := self.status).state is HolderState.SERVING and status.takeovers >= takeovers, "a worker to serve"
@@ -79,7 +79,7 @@ class Held:
     @contextlib.contextmanager
     def pause(self) -> Iterator[None]:
         """Kill the worker, and delay its successor until the `with` block ends. Then wait until the successor is serving."""
-        self.serves()
+        self.wait_until_serving()
         holder, takeovers = self.holder, self.status.takeovers
         os.kill(holder, signal.SIGSTOP)
         try:
@@ -88,11 +88,11 @@ class Held:
             yield
         finally:
             os.kill(holder, signal.SIGCONT)
-        self.serves(takeovers + 1)
+        self.wait_until_serving(takeovers + 1)
 
     def end(self) -> None:
         """Unmount cleanly. The holder may be another process than the one that the cluster has started."""
-        self.serves()
+        self.wait_until_serving()
         self.cluster.unmount(self.name, self.exit_code)
         wait_for(lambda: self.status.state is HolderState.ENDED, "the holder to end")  # `keelfs umount` waits for the worker
         assert "Traceback" not in self.cluster.log(self.name), self.cluster.log(self.name)[-4000:]
@@ -112,7 +112,7 @@ class Mortal(Held):
         """Make the worker die after `steps` steps and, unless `again` is 0, its successor after `again` steps."""
         self._counters[0], self._counters[1] = steps, again
 
-    def spare(self) -> bool:
+    def cancel_deaths(self) -> bool:
         """Cancel the scheduled deaths. Returns whether a worker has died since `die_after`."""
         has_died = not self._counters[0]
         self._counters[1] = self._counters[0] = 0

@@ -14,7 +14,7 @@ NODUMP: Final = 0x40
 NOATIME: Final = 0x80
 SYNC: Final = 0x08
 #: The flags that tests set. The others are internal to ext4 (extents, inline data, index).
-OURS: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
+TESTED_FLAGS: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
 
 _GETFLAGS: Final = 0x80086601
 SETFLAGS: Final = 0x40086602
@@ -31,10 +31,10 @@ def get_flags(path: Path) -> int:
 
 
 def set_flags(path: Path, flags: int) -> None:
-    """Set the flags in OURS to `flags`, and leave the other flags unchanged."""
+    """Set the flags in TESTED_FLAGS to `flags`, and leave the other flags unchanged."""
     old = get_flags(path)
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
-        fcntl.ioctl(fd, SETFLAGS, struct.pack("<Q", old & ~OURS | flags))
+        fcntl.ioctl(fd, SETFLAGS, struct.pack("<Q", old & ~TESTED_FLAGS | flags))
     finally:
         os.close(fd)

@@ -40,7 +40,7 @@ class Actor:
     def pid(self) -> int:
         return self.process.pid
 
-    def tell(self, *command: object) -> None:
+    def send(self, *command: object) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(command) + "\n")
         self.process.stdin.flush()
@@ -54,14 +54,14 @@ class Actor:
         return json.loads(self.process.stdout.readline())
 
     def do(self, *command: object) -> Any:
-        self.tell(*command)
+        self.send(*command)
         return self.answer()
 
-    def start_waiting(self, *command: object, looks_max: int = POLLS) -> Any:
-        """Send a command that may block. Returns its answer, or "waits" if it blocks for `looks_max` polls."""
-        self.tell(*command)
+    def start_waiting(self, *command: object, polls_max: int = POLLS) -> Any:
+        """Send a command that may block. Returns its answer, or "waits" if it blocks for `polls_max` polls."""
+        self.send(*command)
         polls = 0
-        while polls < looks_max:
+        while polls < polls_max:
             if self.answered(POLL_S):
                 return self.answer()
             polls = polls + 1 if Path(f"/proc/{self.pid}/syscall").read_text().split()[0] in LOCK_CALLS else 0
@@ -137,7 +137,7 @@ class Stage:
         for name, actor in self.actors.items():
             assert actor.do("open", "f", str(self.roots[name] / self.path), os.O_RDWR) == "ok"
 
-    def _step(self, words: list[str], looks_max: int = POLLS) -> object:
+    def _step(self, words: list[str], polls_max: int = POLLS) -> object:
         path = self.roots["A"] / self.path
         match words:
             case ["remove"]:
@@ -147,10 +147,10 @@ class Stage:
             case ["move"]:
                 path.rename(path.with_suffix(".moved"))
             case [name, *rest]:
-                return self._act(name, self.actors[name], rest, looks_max)
+                return self._act(name, self.actors[name], rest, polls_max)
         return "ok"
 
-    def _act(self, name: str, actor: Actor, words: list[str], looks_max: int) -> object:
+    def _act(self, name: str, actor: Actor, words: list[str], polls_max: int) -> object:
         match words:
             case ["use", file]:
                 actor.current = file
@@ -164,9 +164,9 @@ class Stage:
                 return answer
             case ["wait", type_, start, length, *variant]:
                 lock = self._lock(actor, "set", type_, start, length, "ow" if variant else "w")
-                return actor.start_waiting(*lock, looks_max=looks_max)
+                return actor.start_waiting(*lock, polls_max=polls_max)
             case ["fwait", operation]:
-                return actor.start_waiting("flock", actor.current, operation, True, looks_max=looks_max)
+                return actor.start_waiting("flock", actor.current, operation, True, polls_max=polls_max)
             case ["child", *rest]:
                 steps = " ".join(rest).split(" / ")
                 return self._with_actor_names(actor.do("child", *[self._command(name, actor, step.split()) for step in steps]))

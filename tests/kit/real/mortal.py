@@ -7,7 +7,7 @@ COUNTERS is a file with two numbers. Each step counts down the first that is not
 
 Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
 The service refuses a batch with a file named REFUSED, but not its single changes.
-With HIDDEN in the environment, it cannot see the system calls of programs, and every worker dies at a write of POISON.
+With HIDDEN in the environment, the mount cannot see programs' system calls, and every worker dies at a write of POISON.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ def forked(act: Callable[[], Any]) -> Any:
     return Fork(lambda: outcome(act)).result()
 
 
-def apart(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:
+def in_new_namespaces(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap `act` so that it runs in new namespaces (flags of unshare(2)). In a new user namespace, it runs as root."""
 
     def inside() -> Any:
@@ -76,10 +76,8 @@ def contained(pod: int, root: Path, user: User, act: Callable[[], Any], *, joins
         user_namespace = os.open(f"/proc/{pod}/ns/user", os.O_RDONLY)
         assert not _libc.unshare(_NEW_MOUNTS)
         assert not _libc.mount(None, b"/", None, ctypes.c_ulong(_ALL_PRIVATE), None)
-        tree, mount_attr = (
-            _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE),
-            struct.pack("4Q", _IDMAP, 0, 0, user_namespace),
-        )
+        tree = _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE)
+        mount_attr = struct.pack("4Q", _IDMAP, 0, 0, user_namespace)
         assert not _libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, mount_attr, ctypes.c_size_t(len(mount_attr)))
         assert not _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, b"/mnt", _FROM_FD)
         assert not (joins and _libc.setns(user_namespace, NEW_USER))

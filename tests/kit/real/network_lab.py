@@ -56,7 +56,7 @@ class NetworkCluster(Cluster):
             )
         return contextlib.nullcontext(self._clients[targets])
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Undo all faults: heal the network, resume or restart the nodes, and wait until the cluster is healthy."""
         self.lab.heal()
         for process in self.nodes.values():

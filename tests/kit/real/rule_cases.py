@@ -1,7 +1,7 @@
-"""Stories for `promtool test rules`: what happens to a cluster, and which alerts fire from when to when.
+"""Scenarios for `promtool test rules`. Each *story* lists the events in a cluster, and when each alert must fire.
 
-Each story is a cluster in the same Prometheus. Its series are those of real scrapes; a story only changes their values, adds
-findings, and moves the series of the leader. Times are minutes.
+All stories share one Prometheus. Their series come from real scrapes; a story only changes their values, adds health findings,
+and moves the leader's series to another node. Times are in minutes.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ def rising(per_minute: float, begin: float = 10, end: float = END) -> Callable[[
 
 
 def counts(metric: str, per_minute: float, end: float = END) -> Set:
+    """Return an event in which a counter rises by `per_minute`, from minute 10 until `end`."""
     return Set(metric, rising(per_minute, end=end))
 
 
@@ -350,7 +351,7 @@ STORIES: Final = {
 
 
 def parse(text: str) -> dict[Series, float]:
-    """The series of a scrape that the rules use. One reason and one operation stand for all, to save time."""
+    """Return the series of a scrape that the rules use. To save time, only one `reason` and one `operation` are kept."""
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(text)

@@ -11,5 +11,8 @@ from unittest.mock import patch
 
 if __name__ == "__main__":
     del sys.argv[0]
-    with patch("keelfs.client.files.access_times.USES_S", 0.2), patch("keelfs.metaserver.lifecycle.runner.LOOK_S", 0.2):
+    with (
+        patch("keelfs.client.files.access_times.USES_S", 0.2),
+        patch("keelfs.metaserver.lifecycle.runner.SCAN_INTERVAL_S", 0.2),
+    ):
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

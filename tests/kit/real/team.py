@@ -18,7 +18,7 @@ class Team:
         self.whole.chmod(0o777)
         (self.whole / "old").write_text("old\n")
         self.grant(*terms)
-        self.said = self.renew()
+        self.token_stderr = self.renew()
 
     def grant(self, *terms: object) -> None:
         keelfs("grant", "add", self.name, self.url, *terms)
@@ -29,7 +29,7 @@ class Team:
     def mount(self, suffix: str = "") -> Path:
         return self.cluster.mount(self.name + suffix, *translate(f"token_file={self.token}").arguments, url=self.url)
 
-    def was_honest(self) -> None:
+    def unmount_and_check_logs(self) -> None:
         """Unmount, and assert that the server denied this team nothing and that the mount logged no unexpected warning.
 
         The server logs the first refusals of each identity, so any denial would be in its log.

@@ -269,7 +269,7 @@ def become(request: dict[str, Any], *fds: int) -> None:
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["keelfs", *request["arguments"]]
-    # arg_start and arg_end, proc(5).
+    # Overwrite the command line that ps shows, which lies between the fields arg_start and arg_end of proc(5).
     start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
     line = b"\0".join(map(os.fsencode, [sys.executable, "-m", *sys.argv]))[: end - start - 1]
     ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)

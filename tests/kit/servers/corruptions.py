@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount, Ledger
+from keelfs.core.codec import AccountRecord, Ledger
 from keelfs.core.data import extents
 from keelfs.core.inode import acl_store
 from keelfs.core.lock import locks
@@ -378,7 +378,7 @@ def a_directory_without_account(edit: Editor) -> None:
 
 @corrupts(28)
 def a_user_account_with_too_little_usage(edit: Editor) -> None:
-    edit.put(keys.owner(1, keys.USER, 0), codec.encode_account(KeptAccount(0, 0, 1, 0, None, 0, False)))
+    edit.put(keys.owner(1, keys.USER, 0), codec.encode_account(AccountRecord(0, 0, 1, 0, None, 0, False)))
 
 
 @corrupts(29)

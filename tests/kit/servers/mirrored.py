@@ -21,7 +21,7 @@ async def mirror_stub(harness):
         yield changelog_pb2_grpc.MirrorStub(grpc_channel)
 
 
-def copied(source, directory, *volumes, address=""):
+def create_mirror_data(source, directory, *volumes, address=""):
     """Create a single-node mirror's data directory from the source's current state, as `keelfs mirror create` does.
 
     If `source` is itself a mirror, it relays the records. `volumes` are the numbers of the volumes to keep; by default, all.
@@ -55,7 +55,7 @@ async def sites(tmp_path, *names, **config):
     async with contextlib.AsyncExitStack() as stack:
         source = await stack.enter_async_context(serving(tmp_path / "home", **config))
         for name in names:
-            copied(source, tmp_path / name)
+            create_mirror_data(source, tmp_path / name)
         copies = [await stack.enter_async_context(serving(tmp_path / name, volume=False)) for name in names]
         for copy in copies:
             await equal(source, copy)

@@ -75,8 +75,9 @@ class Emulators(ExitStack):
         }
 
     def new_bucket(self, name: str, monkeypatch: pytest.MonkeyPatch) -> str:
-        """Create a bucket in the emulator `name`, put its credentials into the environment, and return the URL of a prefix in
-        it.
+        """Create a bucket in the emulator `name`, and return the URL of a prefix in it.
+
+        The bucket's credentials are put into the environment.
         """
         for variable, value in self.env.items():
             monkeypatch.setenv(variable, value)

@@ -9,7 +9,9 @@ from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStoreEr
 
 
 class MemoryStore:
-    """An object store in a dict. `fail_puts` and `fail_gets` are queues of errors: each call raises the next one and has no
+    """An object store in a dict.
+
+    `fail_puts` and `fail_gets` are queues of errors. While a queue is not empty, each call raises the next error and has no
     effect.
     """
 

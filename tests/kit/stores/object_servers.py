@@ -123,7 +123,7 @@ def free_port() -> int:
     return free_ports(1, 1)[0]
 
 
-def answers(port: int) -> bool:
+def is_listening(port: int) -> bool:
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=5):
             return True
@@ -152,7 +152,7 @@ class Processes:
 
     def wait_for_port(self, port: int) -> None:
         """Wait until the most recently spawned server accepts connections on `port`."""
-        wait_for(lambda: answers(port) or self._running[-1].poll() is not None, f"{self._running[-1].args!r} to answer")
+        wait_for(lambda: is_listening(port) or self._running[-1].poll() is not None, f"{self._running[-1].args!r} to answer")
         assert self._running[-1].poll() is None, f"{self._running[-1].args!r} ended; its output is in {self.folder}"
 
     def __enter__(self) -> Self:

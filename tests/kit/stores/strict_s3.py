@@ -67,4 +67,5 @@ class StrictS3(FakeStore):
 
 
 def place(s3: StrictS3, prefix: str = "first") -> str:
+    """Return the store URL for a prefix in the server's bucket."""
     return f"s3://bucket/{prefix}?endpoint=http://127.0.0.1:{s3.port}"

@@ -23,7 +23,7 @@ from bench.s3_server import Answer
 from tests.kit.stores.fake_store import Call, FakeStore
 from tests.kit.waiting import let_pass
 
-SHARE: Final = 0.05
+FAULT_RATE: Final = 0.05
 #: Each fault, and the methods that it can hit.
 FAULTS: Final = {
     "cut": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # the store acts, and the connection is reset in the middle of the answer
@@ -63,7 +63,7 @@ class UnreliableS3(FakeStore):
         self.refused: Counter[str] = Counter()
         self._share = 0.0
 
-    def disturb(self, share: float = SHARE) -> None:
+    def disturb(self, share: float = FAULT_RATE) -> None:
         self._share = share
 
     def fault_for(self, method: str) -> str:

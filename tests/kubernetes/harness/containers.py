@@ -30,13 +30,14 @@ PAUSE: Final[str] = _VALUES["placeholder"]["image"]  # also the image of pod san
 
 USER: Final = 65532  # of the KeelFS image
 BUILD: Final = ("env", "BASE=mmdebstrap", ROOT / "packaging/build-image")
-#: The nodes use the machine's disk, and their caches must work however full it is. A StorageClass cannot set the free space
-#: below 16%.
+#: The nodes use the machine's disk, and their caches must work however full it is. The image sets this, because a StorageClass
+#: cannot set `cache_free` below 16%.
 _CACHE_FREE: Final = "KEELFS_CACHE_FREE=0"
 _TOOLS: Final = ("fio", "git", "getfacl", "setfacl", "getfattr", "setfattr", "flock")
 #: The names in buildah's storage. They differ from those of `make image`, so the tests replace no image of the developer.
 _SYSTEM, _LATEST = "localhost/keelfs-test:system", "localhost/keelfs-test:latest"
-#: buildah's cache ignores the contents of a bind mount, so the RUN step lists the tools to be rebuilt when the list changes.
+#: buildah's cache ignores the contents of a bind mount. The RUN step names the tools, so that a changed list triggers a
+#: rebuild.
 _WORKLOAD: Final = f"""FROM {_SYSTEM}
 RUN --mount=type=bind,target=/tools cp -rn /tools/usr / && ls /usr/bin/{" /usr/bin/".join(_TOOLS)} \\
     && ln -s git /usr/bin/git-upload-pack && ln -s git /usr/bin/git-receive-pack \\

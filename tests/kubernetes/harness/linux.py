@@ -100,9 +100,8 @@ def kill_namespace(init: int) -> None:
 def cgroup_hierarchies() -> list[Mount]:
     """Return the cgroup v1 hierarchies or, if there are none, the v2 hierarchy."""
     cgroup_mounts = [entry for entry in mounts() if entry.point.is_relative_to(CGROUPS)]
-    return [entry for entry in cgroup_mounts if entry.kind == "cgroup"] or [
-        entry for entry in cgroup_mounts if entry.kind == "cgroup2"
-    ]
+    v1_mounts = [entry for entry in cgroup_mounts if entry.kind == "cgroup"]
+    return v1_mounts or [entry for entry in cgroup_mounts if entry.kind == "cgroup2"]
 
 
 def enter_cgroup(name: str) -> None:

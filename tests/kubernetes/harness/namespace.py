@@ -52,7 +52,7 @@ class Namespace:
         return [*self.api.call("GET", f"{self.api.path(kind, self.name)}?{query}")["items"]]
 
     def patch(self, kind: str, name: str, change: Json) -> Json:
-        """A merge patch: None removes a key, and a list replaces the whole list."""
+        """Apply a merge patch, in which None removes a key, and a list replaces the whole list."""
         return self.api.call("PATCH", self.api.path(kind, self.name, name), change, "application/merge-patch+json")
 
     def delete(self, kind: str, name: str, *, wait: bool = True, grace_s: int | None = None) -> None:

@@ -12,7 +12,8 @@ from tests.kit.real import programs
 from tests.kubernetes.harness import linux
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-ADDRESS: Final = "10.97.0.1"  # of the control plane, DNS and MinIO. Node N has 10.97.0.(10 + N), and its pods 10.98.N.0/24
+# The address of the control plane, DNS and MinIO. Node N has 10.97.0.(10 + N), and its pods have 10.98.N.0/24.
+ADDRESS: Final = "10.97.0.1"
 BRIDGE: Final = "nodes"
 LIMIT_S: Final = 180.0  # the timeout of every wait; `make test` runs two other groups on the same two cores
 

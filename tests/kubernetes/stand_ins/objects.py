@@ -25,7 +25,7 @@ def at(resource: Json | None, *keys: str) -> Any:
 
 
 def binary_quantity(size: int) -> str:
-    """Bytes in the largest binary unit that divides them."""
+    """Format a number of bytes in the largest binary unit that divides it, such as "8Mi"."""
     units = ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei")
     power = max(power for power in range(len(units)) if size % 1024**power == 0) if size else 0
     return f"{size // 1024**power}{units[power]}"

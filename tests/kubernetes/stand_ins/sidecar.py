@@ -20,9 +20,9 @@ from keelfs.protos import csi_pb2_grpc
 from tests.kubernetes.stand_ins.queue import Duty, Queue
 
 _LEASE: Final = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
-_TERM_S: Final = 15
-_RENEW_S: Final = 10
-_ELECTION_S: Final = 5
+_LEASE_DURATION_S: Final = 15
+_RENEW_DEADLINE_S: Final = 10
+_RETRY_PERIOD_S: Final = 5
 _CONNECT_S: Final = 30
 
 
@@ -64,7 +64,7 @@ class Sidecar:
         self.args = args
         self.api = _RateLimitedApi.connect(role)
         self.api.args = args
-        # A separate client, as in the real programs, so that renewals are not rate limited.
+        # As in the real programs, the election has its own client, so that renewals do not queue behind the workers' requests.
         self._election = Api.connect(role)
         self._role = role
         self._channel = channel_to(args.csi_address)
@@ -103,30 +103,34 @@ class Sidecar:
             for duty in duties:
                 tasks.create_task(Queue(self.api, duty, self.args.retry_interval_max).run(workers))
             while True:
-                await asyncio.sleep(_ELECTION_S)
+                await asyncio.sleep(_RETRY_PERIOD_S)
                 try:
-                    await asyncio.wait_for(self._acquire(lease), _RENEW_S)
+                    await asyncio.wait_for(self._acquire(lease), _RENEW_DEADLINE_S)
                 except TimeoutError:
-                    sys.exit(f"the lease was not renewed for {_RENEW_S} s")
+                    sys.exit(f"the lease was not renewed for {_RENEW_DEADLINE_S} s")
 
     async def maintain(self) -> None:
-        """The leader's work besides its duties."""
+        """Run background work while this pod is the leader. Subclasses may override this."""
 
     async def _acquire(self, lease: Json) -> None:
         while self.args.leader_election:
             if await self._try_acquire(lease):
                 return
-            await asyncio.sleep(_ELECTION_S)
+            await asyncio.sleep(_RETRY_PERIOD_S)
 
     async def _try_acquire(self, name: Json) -> bool:
         """Try to acquire or renew the lease. Comparing timestamps is safe, because all test nodes share one clock."""
         now, identity = datetime.datetime.now(datetime.UTC), socket.gethostname()
-        spec = {"holderIdentity": identity, "leaseDurationSeconds": _TERM_S, "renewTime": f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}
+        spec = {
+            "holderIdentity": identity,
+            "leaseDurationSeconds": _LEASE_DURATION_S,
+            "renewTime": f"{now:%Y-%m-%dT%H:%M:%S.%fZ}",
+        }
         try:
             if (lease := await self._election.get(_LEASE, **name)) is None:
                 return bool(await self._election.create(_LEASE, {"metadata": name, "spec": spec}))
             age = now - datetime.datetime.fromisoformat(lease["spec"]["renewTime"])
-            is_free = lease["spec"]["holderIdentity"] == identity or age.total_seconds() > _TERM_S
+            is_free = lease["spec"]["holderIdentity"] == identity or age.total_seconds() > _LEASE_DURATION_S
             return is_free and bool(await self._election.replace(_LEASE, lease | {"spec": spec}))
         except ApiError as error:
             print("the election has failed:", error, flush=True)

@@ -25,7 +25,7 @@ from pathlib import Path
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.metaserver.background import space
 from keelfs.metaserver.errors import AdminError
-from tests.sim.coherence.cluster import Cluster, Node, replace_surroundings
+from tests.sim.coherence.cluster import Cluster, Node, make_process_deterministic
 from tests.sim.coherence.hosts import Host, pause
 from tests.sim.coherence.mounts import Mount
 from tests.sim.world import World
@@ -151,6 +151,7 @@ class Day:
         assert self.mount.expiries == 0
 
     def sick_leader(self, fault: str) -> None:
+        """Require that exactly one election replaces a leader that has this fault, and that the mount then works."""
         globals()[fault](self.nodes[0], lambda: True)
         assert (elections := self._wait(30)) == 1, elections
         assert [member.name for member in self._members() if member.unfit] == ["n1"]
@@ -158,7 +159,7 @@ class Day:
         self._require_service()
 
     async def _require_refusal(self) -> None:
-        """Require that n1 refuses admin calls for the leader, even if its fault keeps it from noticing its successor."""
+        """Require that n1 refuses admin calls that need the leader, even if its fault keeps it from noticing its successor."""
         with contextlib.suppress(AdminError):
             self.nodes[0].server.admin._leader_state()
             raise AssertionError("n1 still takes the leader's calls")
@@ -170,6 +171,7 @@ class Day:
         return self.cluster.complete(self._leader.host.create_task(ask()), "asking for the members")
 
     def all_sick(self, fault: str) -> None:
+        """Require that no election happens if all nodes have the same fault."""
         for node in self.nodes:
             globals()[fault](node, lambda: True)
         assert (elections := self._wait(60)) == 0, elections
@@ -181,16 +183,19 @@ class Day:
         assert (elections := self._wait(40)) == 0, elections
 
     def short_spells(self, fault: str) -> None:
+        """Require that a fault that lasts for only 6 s in every 20 s causes no election."""
         globals()[fault](self.nodes[0], lambda: self.world.now % 20 < 6)
         assert (elections := self._wait(60)) == 0, elections
 
     def whoever_leads(self, fault: str) -> None:
+        """Require that the handovers stop if the fault always affects the current leader."""
         for node in self.nodes:
             globals()[fault](node, lambda node=node: node.leads)
         assert (elections := self._wait(150)) <= 5, elections
         assert (elections := self._wait(200)) == 0, elections
 
     def not_elected_again(self, fault: str) -> None:
+        """Require that a node that has handed over is not elected again while its fault lasts."""
         self.sick_leader(fault)
         for _ in range(6):
             (leader := self._leader).kill()
@@ -200,6 +205,7 @@ class Day:
             self._wait(16)
 
     def repaired(self, fault: str) -> None:
+        """Require that a node can stay the leader again once its fault has ended."""
         until_s = self.world.now + 35
         globals()[fault](self.nodes[0], lambda: self.world.now < until_s)
         assert self._wait(35) == 1
@@ -247,7 +253,7 @@ def _refusing(connect):
 
 if __name__ == "__main__":
     gc.disable()
-    replace_surroundings(simulated := World(1))
+    make_process_deterministic(simulated := World(1))
     with tempfile.TemporaryDirectory(prefix="keelfs-sim-") as directory:
         getattr(Day(simulated, Path(directory)), sys.argv[1])(sys.argv[2])
     os._exit(0)  # the simulated processes have no clean shutdown

@@ -56,7 +56,7 @@ class _Ports:
         return ServedAddresses(self._config.listen, self._config.admin)
 
 
-def replace_surroundings(world: World) -> None:
+def make_process_deterministic(world: World) -> None:
     """Permanently patch this process to make threads, ports, user IDs, randomness and the order of sets deterministic."""
 
     def in_thread(_, call, *arguments):
@@ -151,8 +151,8 @@ class Cluster:
         self.world, self.network = world, Network(world)
         self.programs = Host(self.network, "programs")
         self.is_working = True  # the workloads stop when this becomes False
-        self.last_writer: Mount | None = None  # it probably has unsent changes
-        self.settled_s = 0.0  # from then on, all live mounts are connected and all dead ones have expired
+        self.last_writer: Mount | None = None  # this mount probably has unsent changes
+        self.settled_s = 0.0  # the time by which all live mounts are connected and all dead ones have expired
         self.counts = Counter[str]()  # for the report
         self.nodes = [Node(self.network, home, f"n{number}") for number in range(1, nodes + 1)]
         first, *others = self.nodes

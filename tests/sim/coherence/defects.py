@@ -82,7 +82,7 @@ def syncs_nothing() -> None:
 
 def closes_dormant_sessions() -> None:
     """An expired session is closed permanently, so its mount cannot deliver its late changes."""
-    patch(DormantSessions, surplus=lambda dormant, now: next(iter(dormant), 0))
+    patch(DormantSessions, next_to_close=lambda dormant, now: next(iter(dormant), 0))
 
 
 def gives_up_waiting() -> None:
@@ -97,7 +97,7 @@ def forgets_claims() -> None:
 
 def leaks_acls() -> None:
     """A stored ACL is never released. No client can notice that."""
-    patch(acl_store, disuse=lambda *_: None)
+    patch(acl_store, release=lambda *_: None)
 
 
 def diverges() -> None:

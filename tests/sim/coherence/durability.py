@@ -71,5 +71,5 @@ async def _read_tree(volume: AsyncVolume, directory: str) -> list:
     if not await volume.exists(directory):
         return [[], {}]
     place = Place(directory, is_shared=False)
-    names, _ = await place.look(volume, [])
-    return await place.look(volume, names)
+    names, _ = await place.read(volume, [])
+    return await place.read(volume, names)

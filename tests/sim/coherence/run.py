@@ -18,7 +18,7 @@ from jepsen.defects import patch
 from keelfs.client.session import placement
 from tests.sim.coherence import faults
 from tests.sim.coherence.acls import Acls
-from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, replace_surroundings
+from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, make_process_deterministic
 from tests.sim.coherence.defects import DEFECTS
 from tests.sim.coherence.durability import Durability
 from tests.sim.coherence.job import Job
@@ -57,7 +57,7 @@ def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
     logging.root.handlers = [_Trace(world) if verbose else logging.NullHandler()]
     logging.root.setLevel(logging.INFO)
     os.umask(0o022)
-    replace_surroundings(world)
+    make_process_deterministic(world)
     if seed % 3 == 2:  # the mounts keep standby connections
         patch(placement, CROWD=-1)
     if plan.defect:

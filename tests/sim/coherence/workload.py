@@ -55,7 +55,8 @@ class Place:
             "mark": lambda mark: volume.setxattr(path, _MARK, mark.encode()),
         }[op](*value)
 
-    async def look(self, volume: AsyncVolume, names: list[str]) -> list[Any]:
+    async def read(self, volume: AsyncVolume, names: list[str]) -> list[Any]:
+        """Return the sorted names of all files, and a dict with the attributes and contents of those in `names`."""
         entries = {name: await _entry(volume, self.path(name)) for name in names}
         if self._is_shared:
             prefix = f"{self._key}."
@@ -133,7 +134,7 @@ class Programs:
             if rng.random() < read_probability:
                 touched = value[: 2 if op == "rename" else 1]
                 names = [*reversed(touched), *rng.sample(sorted(program.tree), min(1, len(program.tree)))]
-                await self._ask(self._cluster.other_mount(mount, rng), process, trees.LOOK, key, touched, place.look, names)
+                await self._ask(self._cluster.other_mount(mount, rng), process, trees.LOOK, key, touched, place.read, names)
 
     async def _ask(self, mount: Mount, process: int, op: str, key: str, value: list[Any], call: Any, *arguments: Any) -> bool:
         """Make a call on `mount`, record it in the history, and return whether it succeeded."""

@@ -45,7 +45,7 @@ def busy_reading() -> readings.Reading:
     )
     overview.users.extend([pb.UserLoad(job=HOSTILE, operations_per_s=5)] * 20)
     mounts = [pb.Mount(host=HOSTILE, volume="v" * 63, all=rates[0], read_bytes_per_s=1e9, hints=[hint])] * 50
-    view = cluster_view.look([admin_of("n1")], FakeCluster.of("n1").connect)
+    view = cluster_view.query_group([admin_of("n1")], FakeCluster.of("n1").connect)
     return readings.Reading(0.0, view, overview, pb.MountsReply(mounts=mounts))
 
 
@@ -126,7 +126,7 @@ class Terminal:
         os.close(self.slave)
 
 
-class Scraped(Cluster):
+class MetricsCluster(Cluster):
     """Three nodes that serve metrics."""
 
     def process(self, node) -> Process:
@@ -139,15 +139,15 @@ class Scraped(Cluster):
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scraped]:
-    with Scraped(tmp_path_factory.mktemp("top"), 3, ("--rehearsal-interval", "0")) as cluster:
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster]:
+    with MetricsCluster(tmp_path_factory.mktemp("top"), 3, ("--rehearsal-interval", "0")) as cluster:
         cluster.start()
         with many_sessions(cluster.url, SESSIONS):
             yield cluster
 
 
 @pytest.mark.full
-def test_top_prints_a_single_view_as_text_or_json(three: Scraped) -> None:
+def test_top_prints_a_single_view_as_text_or_json(three: MetricsCluster) -> None:
     def facts() -> dict:
         return json.loads(three.keelfs("top", three.url, "--json", "--limit", 2).stdout)
 
@@ -162,7 +162,7 @@ def test_top_prints_a_single_view_as_text_or_json(three: Scraped) -> None:
     assert three.keelfs("top", three.url, "--sort", "size", check=False).returncode == ExitCode.USAGE
 
 
-def test_top_restores_the_terminal_on_sigterm(three: Scraped) -> None:
+def test_top_restores_the_terminal_on_sigterm(three: MetricsCluster) -> None:
     with contextlib.closing(Terminal(three, three.url)) as terminal:
         terminal.wait_for_text("q quit")
         assert termios.tcgetattr(terminal.slave) != terminal.before
@@ -171,7 +171,7 @@ def test_top_restores_the_terminal_on_sigterm(three: Scraped) -> None:
 
 
 @pytest.mark.full
-def test_top_and_the_metrics_reflect_a_failover_and_a_lost_majority(three: Scraped) -> None:
+def test_top_and_the_metrics_reflect_a_failover_and_a_lost_majority(three: MetricsCluster) -> None:
     first = three.leader()
     others = [name for name in three.nodes if name != first]
     assert three.scrape(others[0]).rows() == documented("Every process", "Every node")

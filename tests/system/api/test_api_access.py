@@ -55,7 +55,7 @@ def test_an_ordinary_user_without_a_home_needs_only_a_url(cluster: Cluster) -> N
             paths: list[object] = [volume.url, volume.path_of(f"{team.url}/new/file"), volume.path_of(f"{team.url}2")]
             return [*paths, volume.quota().files, errno_of(lambda: volume.write_text("old", ""))]
 
-    keelfs.Volume(team.url).close()  # the user may not be able to read this checkout
+    keelfs.Volume(team.url).close()  # loads the modules as root, since the user may not be able to read this checkout
     shutil.chown(cluster.home / "objects", ALICE.uid)
     for path in (cluster.home / "objects").rglob("*"):
         with contextlib.suppress(FileNotFoundError):  # a temporary file of the backups

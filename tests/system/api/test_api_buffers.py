@@ -1,4 +1,4 @@
-"""Which threads copy the bytes of the Python API, and when they may touch a caller's memory."""
+"""Tests which threads copy data for the Python API, and when they may access the caller's buffer."""
 
 from __future__ import annotations
 

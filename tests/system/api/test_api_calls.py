@@ -325,8 +325,9 @@ def test_unreferenced_files_and_volumes_are_closed_even_in_the_client_thread(url
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["w", "ab"])
 def test_a_file_in_a_reference_cycle_is_flushed_when_collected(volume: keelfs.Volume, here: Path, mode: str) -> None:
-    """The garbage collector closes the oldest object first. Under a quota the last write waits, and close must not
-    overtake it.
+    """The garbage collector closes the oldest object first.
+
+    Under a quota the last write has to wait, and the close must not overtake it.
     """
 
     async def collect(_: Client) -> None:

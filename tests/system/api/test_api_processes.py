@@ -115,7 +115,7 @@ def test_forked_data_loader_workers_use_their_own_sessions(
     assert volume.run(session_of) == session
 
 
-def test_a_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Volume) -> None:
+def test_a_forked_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Volume) -> None:
     """Regression: the finalizer of an inherited gRPC channel waited for a thread of the parent, and blocked every call."""
     volume.listdir()
     garbage = threading.Event()
@@ -135,7 +135,9 @@ def test_a_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Vol
 
 
 def test_a_forked_child_flushes_the_local_files_that_it_leaves_open(tmp_path: Path) -> None:
-    """Only the last collection frees the globals of a program that defines a function, and it skips frozen objects."""
+    """If a program defines a function, only the final garbage collection frees its globals. That skips objects frozen by
+    `gc.freeze`.
+    """
     program = """if True:
         import os, sys
         from keelfs.api.runner import runner
@@ -151,7 +153,7 @@ def test_a_forked_child_flushes_the_local_files_that_it_leaves_open(tmp_path: Pa
 
 
 @pytest.mark.parametrize("scenario", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
-def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, scenario: str) -> None:
+def test_a_forked_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, scenario: str) -> None:
     keep_alive: list[object] = []
 
     def work() -> None:
@@ -182,7 +184,7 @@ def test_exit_does_not_wait_forever_to_flush_a_buffer(monkeypatch: pytest.Monkey
         def flush(self) -> None:
             runner.runner().call(asyncio.Event().wait)  # like a write that waits for a dead server
 
-    def leave() -> None:
+    def run_exit_handler() -> None:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(int(DEADLINE_S))
         keep_alive.append(Stuck())
@@ -191,22 +193,24 @@ def test_exit_does_not_wait_forever_to_flush_a_buffer(monkeypatch: pytest.Monkey
 
     keep_alive: list[Stuck] = []
     monkeypatch.setattr(runner, "_EXIT_S", 0.01)
-    as_user(ROOT, leave)
+    as_user(ROOT, run_exit_handler)
 
 
 def test_exit_stores_open_files_even_if_no_thread_can_be_started(volume: keelfs.Volume, here: Path) -> None:
-    def leave() -> None:
+    def run_exit_handler() -> None:
         (file := volume.open("file", "wb")).write(DATA)
         vars(concurrent.futures.thread)["_shutdown"] = True
         with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't create new thread")):
             runner.finish()
         assert not file.closed
 
-    as_user(ROOT, leave)
+    as_user(ROOT, run_exit_handler)
     assert (here / "file").read_bytes() == DATA
 
 
-def test_forked_workers_and_an_exit_lose_nothing_in_a_bucket(cluster: Cluster, moto: int, tmp_path: Path) -> None:
+def test_files_left_open_by_a_parent_and_its_forked_worker_reach_the_bucket(
+    cluster: Cluster, moto: int, tmp_path: Path
+) -> None:
     """The threads of the data path and of the S3 client do not exist in a child, and do not delay an exit."""
     program = """if True:
         import keelfs, multiprocessing, sys
@@ -233,7 +237,7 @@ def test_forked_workers_and_an_exit_lose_nothing_in_a_bucket(cluster: Cluster, m
             assert (process.returncode, process.stderr) == (0, b"")
 
 
-def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
+def test_a_forked_child_cannot_use_the_parents_writable_files_or_grpc(volume: keelfs.Volume, here: Path) -> None:
     def watch() -> None:
         with volume:
             volume.watch()

@@ -1,4 +1,4 @@
-"""A Node.js program that has only the .proto files does what docs/guides/grpc.md does."""
+"""A Node.js program follows docs/guides/grpc.md, using only the .proto files."""
 
 from __future__ import annotations
 

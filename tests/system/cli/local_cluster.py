@@ -91,7 +91,7 @@ class LocalCluster:
     def logs(self) -> str:
         return "".join(f"\n--- {path}\n{path.read_text()[-1500:]}" for path in sorted(self.home.rglob("*.log")))
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Unmount, and kill all of the cluster's processes, whatever state they are in."""
         subprocess.run(["umount", "-l", self.mountpoint], check=False, capture_output=True)
         locks = [self.directory / "up.lock", *self.home.rglob("keelfs.lock")]
@@ -100,4 +100,4 @@ class LocalCluster:
             if pid is not None:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: all(processes.holder(lock) is None for lock in locks), "the end of all")
+        wait_for(lambda: all(processes.holder(lock) is None for lock in locks), "all processes to exit")

@@ -28,7 +28,7 @@ def running(module_home: Path) -> Iterator[LocalCluster]:
         assert os.path.ismount(cluster.mountpoint)
         yield cluster
     finally:
-        cluster.end()
+        cluster.close()
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_the_backups_are_restored_as_a_node_with_another_name(well: LocalCluster
     (well.mountpoint / "kept").write_text("small files live in the metadata")
     well.ok("backup", "run")
     original, store, data = well.status(), well.home / "copied", well.home / "restored"
-    # The cluster still uses its store.
+    # Restore from a copy, because the running cluster still uses its store.
     shutil.copytree(well.directory / "objects", store, ignore=shutil.ignore_patterns(".tmp-*"))
 
     address = f"127.0.0.1:{free_ports(1, 3)[0]}"

@@ -24,7 +24,7 @@ def one(home: Path) -> Iterator[LocalCluster]:
     try:
         yield cluster
     finally:
-        cluster.end()
+        cluster.close()
 
 
 @pytest.mark.full
@@ -42,7 +42,7 @@ def test_a_foreground_up_restarts_nodes_stops_at_ctrl_c_and_can_be_rerun(one: Lo
     def output() -> str:
         return (one.home / "started").read_text()
 
-    wait_for(lambda: "keel://" in output() or up.poll() is not None, "the word that it runs")
+    wait_for(lambda: "keel://" in output() or up.poll() is not None, "the ready message")
     one.await_health(0)
     first = one.pid("n1")
     one.kill("n1")
@@ -127,7 +127,7 @@ def test_a_second_up_completes_an_interrupted_setup(one: LocalCluster) -> None:
     wait_for(lambda: one.pid("n1") is not None, "the first node")
     up.kill()
     up.wait()
-    one.run("down", one.directory)  # the node may have exited already, because `up` cannot get its ready message
+    one.run("down", one.directory)  # the node may have exited already, when it failed to report to the killed `up`
     wait_for(lambda: one.pid("n1") is None, "its end")
     one.up(3)
     one.await_health(0)

@@ -58,7 +58,7 @@ class Report:
     def checks(self, status: str) -> set[str]:
         return {finding["check"] for finding in self.findings if finding["status"] == status}
 
-    def says(self, check: str, status: str) -> str:
+    def text_of(self, check: str, status: str) -> str:
         """Return the findings with this check and status as text, one per line."""
         matching = (finding for finding in self.findings if (finding["check"], finding["status"]) == (check, status))
         return "\n".join(f"{finding['subject']}: {finding['text']} -> {finding['advice']}" for finding in matching)
@@ -81,7 +81,7 @@ def wait_for_problem(target: object, check: str, expected: str, **run_options) -
 
     def is_found() -> bool:
         reports.append(doctor(target, "--timeout", f"{0.5 * (len(reports) + 1)}s", **run_options))
-        return expected in reports[-1].says(check, "problem")
+        return expected in reports[-1].text_of(check, "problem")
 
     wait_for(is_found, f"{check}: {expected}")
     return reports[-1]
@@ -125,10 +125,10 @@ def test_doctor_passes_a_healthy_mount_and_leaves_nothing_behind(three, tmp_path
         "fuse alive connected unstored mount-version descriptors certificate key grants health session mtu versions store"
     )
     assert report.checks("ok") >= set(expected.split()), report
-    assert [line[:2] for line in report.says("clock", "ok").splitlines()] == ["n1", "n2", "n3"]
+    assert [line[:2] for line in report.text_of("clock", "ok").splitlines()] == ["n1", "n2", "n3"]
     assert "hints" not in report.checks("skipped"), report
     assert not three.objects("probe-*")
-    assert len(report.says("server", "ok").splitlines()) == 3
+    assert len(report.text_of("server", "ok").splitlines()) == 3
     assert str(tmp_path) not in run("cat", "/proc/self/mountinfo")
     assert not list(tmp_path.iterdir())
     with three.admin(three.leader()) as leader:
@@ -167,13 +167,13 @@ def test_doctor_runs_only_the_checks_that_the_callers_role_permits(three, tmp_pa
         assert report.code == 0, report
         assert report.checks("skipped") == {"health", "clock", "versions", "hints"}, report
         assert report.checks("ok") >= {"session", "mtu", "certificate", "grants" if options is tenant else "token"}
-        assert "writing was not tried" in report.says("store", "ok")
-        assert ("client team or its CA expires" in report.says("certificate", "warning")) == (options is tenant)
+        assert "writing was not tried" in report.text_of("store", "ok")
+        assert ("client team or its CA expires" in report.text_of("certificate", "warning")) == (options is tenant)
     report = doctor(url, *client(three, "olga", three.address, "--role", "operator"))
     assert (report.code, report.checks("skipped")) == (0, {"store"}), report
     assert refusals(three) == before
     report = doctor(three.url, *tenant)
-    assert (report.code, "team has no grant for" in report.says("session", "problem")) == (3, True), report
+    assert (report.code, "team has no grant for" in report.text_of("session", "problem")) == (3, True), report
 
 
 @pytest.mark.full
@@ -217,8 +217,9 @@ def test_doctor_reports_a_frozen_mount_and_a_dead_mount(three):
         process.kill()
     report = doctor(path)
     assert (report.code, report.checks("problem")) == (3, {"alive"}), report
-    assert f"is dead: its process has exited -> mount it again, with its previous options: keelfs umount {path}" in report.says(
-        "alive", "problem"
+    assert (
+        f"is dead: its process has exited -> mount it again, with its previous options: keelfs umount {path}"
+        in report.text_of("alive", "problem")
     )
     three.kill_mount("other")
 
@@ -248,7 +249,7 @@ def test_doctor_exits_even_if_a_probe_cannot_be_killed(home):
         thread.join()
         mounted.close()
         mounted.unmount()
-    assert f"connections/{mounted.device.partition(':')[2]}/abort" in report.says("alive", "problem")
+    assert f"connections/{mounted.device.partition(':')[2]}/abort" in report.text_of("alive", "problem")
     assert (report.code, "health" in report.checks("problem")) == (11, True), report
 
 
@@ -265,9 +266,9 @@ def test_doctor_reports_a_low_limit_lost_store_exposed_key_and_expiring_cert(thr
         renew(certs / "n3.crt", days=2)
         report = doctor(three.home)
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"store", "key", "health"}), report
-    assert f"prlimit --pid {pid}" in report.says("descriptors", "warning")
-    assert f"chmod 600 {certs}/admin.key" in report.says("key", "problem")
-    assert "n3: the certificate of node n3 or its CA expires" in report.says("certificate", "warning")
+    assert f"prlimit --pid {pid}" in report.text_of("descriptors", "warning")
+    assert f"chmod 600 {certs}/admin.key" in report.text_of("key", "problem")
+    assert "n3: the certificate of node n3 or its CA expires" in report.text_of("certificate", "warning")
 
 
 @pytest.mark.full
@@ -283,7 +284,7 @@ def test_doctor_reports_a_skewed_clock(three, tmp_path, tool):
     env = three.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     report = Report(subprocess.run(words, capture_output=True, text=True, check=False, env=env, timeout=120))
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"clock"}), report
-    assert report.says("clock", "problem").count(" minutes behind this machine's") == 3
+    assert report.text_of("clock", "problem").count(" minutes behind this machine's") == 3
 
 
 @pytest.mark.full
@@ -325,14 +326,14 @@ def test_doctor_reports_a_dead_node_and_a_lost_majority(three):
     three.kill(first)
     report = doctor(three.home)
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"server"}), report
-    assert f"{first} does not answer" in report.says("health", "skipped")
-    assert f"keelfs server -d --data {three.data(first)}" in report.says("server", "problem")
+    assert f"{first} does not answer" in report.text_of("health", "skipped")
+    assert f"keelfs server -d --data {three.data(first)}" in report.text_of("server", "problem")
     three.kill(second)
     try:
         wait_for(lambda: not three.view().leader, "the leader to step down")
         report = wait_for_problem(three.mountpoint, "connected", "not connected")
         assert report.code == 11, report
-        assert "abort" not in report.says("alive", "problem")
+        assert "abort" not in report.text_of("alive", "problem")
     finally:
         three.start_nodes([first, second])
 
@@ -346,15 +347,15 @@ def test_doctor_checks_s3_access_with_keys_and_with_presigned_urls(home):
         with Cluster(home, store=store, env=CREDENTIALS) as cluster:
             cluster.server.env |= CREDENTIALS
             cluster.start()
-            assert "written, read and deleted" in doctor(cluster.url, env=cluster.env).says("store", "ok")
-            assert "no credentials" in doctor(cluster.url, env=env_without_keys).says("store", "problem")
+            assert "written, read and deleted" in doctor(cluster.url, env=cluster.env).text_of("store", "ok")
+            assert "no credentials" in doctor(cluster.url, env=env_without_keys).text_of("store", "problem")
             wrong = cluster.env | {"AWS_ACCESS_KEY_ID": "other"}
-            assert "AccessDenied" in doctor(cluster.url, env=wrong).says("store", "problem")
+            assert "AccessDenied" in doctor(cluster.url, env=wrong).text_of("store", "problem")
             cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned")
             bucket.now = lambda: time.time() + 7300
             report = doctor(cluster.url, env=env_without_keys)
-            assert "the store accepts them" in report.says("store", "ok"), report
-            assert "ahead of this machine's; S3 refuses" in report.says("store-clock", "problem")
+            assert "the store accepts them" in report.text_of("store", "ok"), report
+            assert "ahead of this machine's; S3 refuses" in report.text_of("store-clock", "problem")
             assert "X-Amz" not in json.dumps(report.findings)
 
 
@@ -368,4 +369,4 @@ def test_doctor_reports_dropped_large_packets_and_a_small_mtu(home):
         wait_for_problem(cluster.url, "mtu", "MTU of 1500 is probably too large", **run_options)
         lab.heal()
         run("ip", "-n", lab.namespace(CLIENT), "link", "set", "eth0", "mtu", 1000)
-        assert "MTU is only 1000" in doctor(cluster.url, **run_options).says("mtu", "warning")
+        assert "MTU is only 1000" in doctor(cluster.url, **run_options).text_of("mtu", "warning")

@@ -9,18 +9,18 @@ import pytest
 import typer
 
 from keelfs.admin.node.free_ports import free_ports
-from keelfs.cli.commands.grant import expiry
+from keelfs.cli.commands.grant import parse_expiry
 from keelfs.config import own_certificates
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.real.cluster import Cluster, authority_in, keelfs
 
 
 def test_an_expiry_is_a_duration_or_a_date_in_the_future():
-    assert expiry("2d", 100) == 100 + 2 * 86400
-    assert expiry("1970-01-03", 100) == 2 * 86400
+    assert parse_expiry("2d", 100) == 100 + 2 * 86400
+    assert parse_expiry("1970-01-03", 100) == 2 * 86400
     for wrong in ("1970-01-01", "0", "2030-13-01", "soon"):
         with pytest.raises(typer.BadParameter):
-            expiry(wrong, 100)
+            parse_expiry(wrong, 100)
 
 
 def test_grants_are_added_enforced_replaced_and_revoked_by_commands(tmp_path):

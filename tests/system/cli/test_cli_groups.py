@@ -20,7 +20,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 
-def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> None:
+def test_a_groups_server_is_restarted_adopted_by_a_new_parent_and_stopped(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         killed = cluster.group_pid("n1", 2)
@@ -30,7 +30,7 @@ def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> N
 
         cluster.server.kill()
         cluster.server.start()
-        wait_for(lambda: "runs already" in cluster.log("n1"), "the adoption")
+        wait_for(lambda: "is already running" in cluster.log("n1"), "the adoption")
         wait_for(lambda: list_groups(cluster.address)[1]["leader"], "a leader", every_s=0.2)
         assert cluster.group_pid("n1", 2) == restarted
         assert [group["volumes"] for group in list_groups(cluster.address)] == [0, 1]
@@ -77,7 +77,7 @@ def test_a_surviving_group_server_is_restarted_if_the_options_changed(home: Path
         assert b"--max-sessions\x0077" in Path(f"/proc/{after}/cmdline").read_bytes()
 
 
-def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -> None:
+def test_a_busy_port_is_reported_and_the_group_starts_once_it_is_free(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start()
         port = parse_address(cluster.address).port + 6

@@ -37,7 +37,7 @@ def job_pids(home: Path) -> list[int]:
     return pids
 
 
-def send(pids: list[int], *numbers: int) -> None:
+def send_signals(pids: list[int], *numbers: int) -> None:
     for number in numbers:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
@@ -52,7 +52,7 @@ def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[
         try:
             yield shell
         finally:
-            send(job_pids(home), signal.SIGKILL)
+            send_signals(job_pids(home), signal.SIGKILL)
             subprocess.run(["umount", "-l", home / "m"], check=False, capture_output=True)
 
 
@@ -69,8 +69,8 @@ def test_a_job_can_write_a_checkpoint_after_its_termination_signal(
         wait_for((home / "ready").exists, "the mount")
         mounts = [pid for pid in job_pids(home) if pid != shell.pid]
         assert {os.readlink(f"/proc/{pid}/cwd") for pid in mounts} == {"/"}
-        send(mounts, *WARNINGS)
-        send(job_pids(home), stop_signal)
+        send_signals(mounts, *WARNINGS)
+        send_signals(job_pids(home), stop_signal)
         for number in range(20):
             (home / "m" / f"{home.name}.{number}").write_text("state")
         assert all(map(running, mounts))
@@ -88,7 +88,7 @@ def test_closed_files_survive_the_sigkill_at_the_end_of_a_job(cluster: Cluster, 
         leased.mkdir()
         for number in range(100):
             (leased / str(number)).write_bytes(b"x" * 9000)
-        send(pids, signal.SIGKILL)
+        send_signals(pids, signal.SIGKILL)
     assert [path.read_bytes() for path in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
 
 

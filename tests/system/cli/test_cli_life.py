@@ -91,7 +91,7 @@ def test_a_foreground_up_shuts_down_cleanly_at_ctrl_c(up: tuple[Path, Path], hom
     wait_for(lambda: os.path.ismount(mountpoint) or process.poll() is not None, "the mount")
     # Wait for the last line. If SIGINT arrives earlier, during an import, Python may die of the signal instead of returning our
     # exit code.
-    wait_for(lambda: "stop it with Ctrl-C\nkeel://" in (home / "log").read_text(), "the word that it is ready")
+    wait_for(lambda: "stop it with Ctrl-C\nkeel://" in (home / "log").read_text(), "the ready message")
     (mountpoint / "f").write_text("written")
     process.send_signal(signal.SIGINT)
     assert process.wait(DEADLINE_S) == 130

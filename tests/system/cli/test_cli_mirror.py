@@ -1,5 +1,6 @@
-"""A source is killed and its mirror is promoted. The returning source is fenced, lists its lost changes, and
-becomes a mirror.
+"""A source is killed and its mirror is promoted.
+
+When the source returns, it is fenced, lists its lost changes, and becomes a mirror.
 """
 
 from __future__ import annotations
@@ -33,18 +34,18 @@ class Sites(LocalCluster):
         self.servers[name] = Process(["server", "--data", self.home / name, *options], self.home / f"{name}.log")
         self.servers[name].start()
 
-    def end(self) -> None:
+    def close(self) -> None:
         for server in self.servers.values():
             server.kill()
-        super().end()
+        super().close()
 
-    def standing(self, server: str) -> dict[str, Any]:
+    def mirror_status(self, server: str) -> dict[str, Any]:
         status: dict[str, Any] = self.json("mirror", "status", server)
         return status
 
     def await_mirror(self, server: str) -> None:
         def follows() -> bool:
-            status = self.standing(server)
+            status = self.mirror_status(server)
             return bool(status["is_mirror"] and not status["trouble"] and status["index"] == status["source_index"])
 
         wait_for(follows, f"{server} to follow")
@@ -56,7 +57,7 @@ def sites(home: Path) -> Iterator[Sites]:
     try:
         yield two_sites
     finally:
-        two_sites.end()
+        two_sites.close()
 
 
 def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(sites: Sites) -> None:
@@ -72,7 +73,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     [mirror_info] = sites.json("mirror", "list", old)
     sites.serve("new")
     sites.await_mirror(new)
-    wait_for(lambda: sites.json("mirror", "list", old)[0]["has_reported"], "the mirror's word")
+    wait_for(lambda: sites.json("mirror", "list", old)[0]["has_reported"], "the mirror's report")
     sites.refused(1, "it still owns its data", "mirror", "lost", old)
     sites.servers["new"].kill()
     (sites.mountpoint / "lost").write_text("lost")
@@ -80,14 +81,14 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.servers["old"].kill()
 
     sites.serve("new")
-    wait_for(lambda: "no server listens there" in sites.standing(new)["trouble"], "the mirror to miss its source")
+    wait_for(lambda: "no server listens there" in sites.mirror_status(new)["trouble"], "the mirror to miss its source")
     assert "behind   unknown\n" in sites.ok("mirror", "status", new)
     promoted = json.loads(sites.ok("mirror", "promote", new, "--yes", "--json"))
     assert (promoted["epoch"], promoted["complete"]) == (1, False)
     sites.serve("old", "--listen", old)
     with pytest.raises(OSError, match="Read-only"):
         (sites.mountpoint / "late").touch()
-    status = sites.standing(old)
+    status = sites.mirror_status(old)
     assert (status["replaced_by_cluster"], status["replaced_at"]) == (mirror_info["cluster"], promoted["index"])
     lost = [json.loads(line) for line in sites.ok("mirror", "lost", old, "--json").splitlines()]
     assert [(change["op"], change["path"], change["new_path"]) for change in lost] == [

@@ -45,8 +45,8 @@ def rows(facts: Any, kind: str) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def logging(home: Path, path: Path, *options: object) -> Iterator[Callable[[], list[str]]]:
-    """Runs `keelfs client log`. Yields a function that returns its complete lines so far."""
+def client_log(home: Path, path: Path, *options: object) -> Iterator[Callable[[], list[str]]]:
+    """Run `keelfs client log`, and yield a function that returns the complete lines that it has printed so far."""
     out, err = home / "log.out", home / "log.err"
     with open(os.devnull, "rb") as devnull, out.open("wb") as lines, err.open("wb") as messages:
         words = [str(word) for word in ("client", "log", path, *options)]
@@ -78,7 +78,7 @@ def mount(cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Path, str]:
 
 
 @pytest.mark.full
-def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> None:
+def test_a_mounts_report_and_metrics_count_operations_and_bytes_exactly(mount: tuple[Path, str]) -> None:
     path, address = mount
     before = report_of(path)
     (here := path / f"counted-{path.name}").mkdir()
@@ -108,11 +108,11 @@ def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> No
 
 
 @pytest.mark.full
-def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], home: Path) -> None:
+def test_client_log_shows_every_operation_with_its_path(mount: tuple[Path, str], home: Path) -> None:
     path = mount[0]
     (here := path / f"logged-{path.name}").mkdir()
     (here / "older").write_text("from before the log")
-    with logging(home, path, "--json", "--path", here) as lines:
+    with client_log(home, path, "--json", "--path", here) as lines:
         (path / f"{here.name}-not").mkdir()
         for number in range(100):
             (here / str(number)).write_text("12345")
@@ -133,11 +133,11 @@ def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], ho
     assert {(record["pid"], record["uid"]) for record in records if record["operation"] == "create"} == {(os.getpid(), 0)}
 
 
-def test_the_log_shows_the_target_of_a_rename_into_the_root(mount: tuple[Path, str], home: Path) -> None:
+def test_client_log_shows_the_target_of_a_rename_into_the_root(mount: tuple[Path, str], home: Path) -> None:
     """The root is a special case, because the kernel's node ID for it is not its inode number."""
     path = mount[0]
     (old := path / f"old-{path.name}").touch()
-    with logging(home, path, "--json", "--operation", "rename") as lines:
+    with client_log(home, path, "--json", "--operation", "rename") as lines:
         new = old.rename(path / f"new-{path.name}")
         wait_for(lambda: any('"ok"' in line for line in lines()), "the rename")
     assert json.loads(lines()[-1])["target"] == str(new)
@@ -157,7 +157,7 @@ def test_top_names_the_user_and_the_job(here: Path) -> None:
 
 def test_log_and_profile_apply_filters_and_escape_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
     here.chmod(0o777)
-    with logging(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:
+    with client_log(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:
         (here / "of-root").touch()
         subprocess.run(["sh", "-c", ': > "$0"', here / "\x1b[2J\n\udcff"], user=NOBODY, check=True)
         wait_for(lines, "a line")
@@ -185,7 +185,7 @@ def test_log_and_profile_show_a_request_that_waits_for_the_server(cluster: Clust
     cluster.freeze("n1")
     try:
         with running("dd", "if=/dev/zero", f"of={here}/f", "count=1", "conv=fsync", "status=none") as dd:
-            with logging(home, here, "--slower-than", "1s", "--process", dd.pid) as lines:
+            with client_log(home, here, "--slower-than", "1s", "--process", dd.pid) as lines:
                 wait_for(lines, "the hanging request")
             assert f" waiting dd[{dd.pid}]" in lines()[0]
             total = profile(here, "--process", "dd")["total"]
@@ -311,8 +311,9 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
                 cluster.thaw("n1")
 
         def slow_fsync(name: str) -> None:
-            """Make a slow fsync in this thread, because the mount cannot find the process of a thread that exits
-            immediately.
+            """Make a slow fsync.
+
+            It runs in this thread, because the mount cannot find the process of a thread that exits right after the call.
             """
             with (path / name).open("wb", buffering=0) as file, ThreadPoolExecutor(1) as other:
                 file.write(bytes(100_000))
@@ -332,7 +333,7 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
     assert [span.name for span in spans() if span.parent_span_id == fsync.span_id] == ["object store", "metadata service"]
     assert all(span.end_time_unix_nano - span.start_time_unix_nano >= 3e8 for span in spans() if not span.parent_span_id)
     slow_fsync("lost")
-    wait_for(lambda: "the collector takes no traces" in cluster.log("traced"), "a warning")
+    wait_for(lambda: "the collector does not accept traces" in cluster.log("traced"), "a warning")
     cluster.unmount("traced")
 
 

@@ -321,7 +321,7 @@ def test_destroying_a_volume_in_use_needs_force_and_confirmation(refused: Refuse
     assert process.returncode == 1
     assert "in use by " in process.stderr
     assert "Destroy volume" not in process.stderr, "it is refused before it asks"
-    process = keelfs("volume", "destroy", cluster.url, "--force", check=False, said="n\n")
+    process = keelfs("volume", "destroy", cluster.url, "--force", check=False, stdin="n\n")
     assert process.returncode == 1
     assert "Destroy volume" in process.stderr
     assert (cluster.mountpoint / "precious").exists()

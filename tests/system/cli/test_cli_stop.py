@@ -103,8 +103,9 @@ def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
 
 @pytest.mark.full
 def test_a_second_sigterm_does_not_interrupt_the_shutdown_of_up(home: Path) -> None:
-    """A second `down` sends this signal. If `up` exited then, `down` would stop the server while the mount still
-    stores data.
+    """A second `down` sends this signal.
+
+    If `up` exited then, `down` would stop the server while the mount is still storing data.
     """
     with up_with_mount(home) as (up, mount):
         assert up.stdout is not None
@@ -123,7 +124,7 @@ def test_a_second_sigterm_does_not_interrupt_the_shutdown_of_up(home: Path) -> N
 
 
 @pytest.mark.full
-def test_a_mount_that_is_still_starting_is_stopped_too(home: Path) -> None:
+def test_terminating_up_also_stops_a_mount_that_is_still_starting(home: Path) -> None:
     with up_with_mount(home) as (up, mount):
         up.terminate()
         up.wait()

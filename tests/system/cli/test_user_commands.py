@@ -41,7 +41,7 @@ CLONE_NEWNS: Final = 0x20000
 #: Runs `keelfs` as in a container, where no mount has left a record.
 WITHOUT_RECORD: Final = "import keelfs.cli.main as c, keelfs.config.mounted as m; m.MountRecord.pid = lambda _: None; c.main()"
 #: The commands that a user may run in their own directory (`@`), in this order, each with a part of its expected output.
-OWN: Final = {
+OWNER_COMMANDS: Final = {
     "quota get @": "/alice",
     "quota list @": "/alice",
     "policy show @": "no policy applies",
@@ -67,7 +67,7 @@ OWN: Final = {
     "snapshot delete @ v0": "is deleted",
 }
 #: The commands that need a certificate, even in the user's own directory.
-REFUSED: Final = (
+ADMIN_COMMANDS: Final = (
     *("quota set @ --bytes 9GiB", "quota unset @", "quota check @", "snapshot hold @ v0", "snapshot release @ held"),
     *("snapshot schedule @ --daily 1", "file remove @/set --skip-trash", "compact @", "gc @", "fsck @", "token create @"),
     *("import s3://bucket/x @/x", "export @ s3://bucket/x", "volume show @", "volume set @ --user-snapshots 99"),
@@ -135,7 +135,7 @@ def commands_with_paths(command: Any, name: str = "") -> Iterator[str]:
 
 @pytest.mark.full
 def test_path_commands_work_for_the_owner_and_reveal_nothing_to_other_users(cluster: Cluster, alice: Path) -> None:
-    command_lines = (*OWN, *REFUSED, "doctor @", "cluster certs show @")
+    command_lines = (*OWNER_COMMANDS, *ADMIN_COMMANDS, "doctor @", "cluster certs show @")
     names = commands_with_paths(typer.main.get_command(make_app()))
     assert [name for name in names if not any(line.startswith(name) for line in command_lines)] == []
     cluster.keelfs("quota", "set", alice, "--bytes", "1GiB")
@@ -148,11 +148,11 @@ def test_path_commands_work_for_the_owner_and_reveal_nothing_to_other_users(clus
         assert code or line.startswith(("quota list", "trash list", "volume junctions", "doctor")), line
         assert "secret" in line or "secret" not in output, line
         assert "1 GiB" not in output, line
-    for line in REFUSED:
+    for line in ADMIN_COMMANDS:
         code, output = run(ALICE, line, alice)
         assert (bool(code), "administrator" in output) == (True, True), f"{line}: {output}"
     assert trees.describe_tree(alice) == before
-    for line, part in OWN.items():
+    for line, part in OWNER_COMMANDS.items():
         assert part in ok(ALICE, line, alice), line
     assert sorted(os.listdir(alice)) == ["copy", "secret-gone", "set"]
     assert {path.stat().st_uid for path in alice.rglob("*")} == {ALICE.uid}
@@ -212,7 +212,7 @@ def test_dot_dot_after_a_symlink_does_not_remove_the_wrong_tree(alice: Path, her
 
 
 @pytest.mark.full
-def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path) -> None:
+def test_a_symlink_outside_the_volume_is_followed_except_by_file_remove(alice: Path, home: Path) -> None:
     home.chmod(0o755)
     (link := home / "link").symlink_to(alice)
     assert "secret-gone" in ok(ALICE, "trash list @", link)
@@ -280,7 +280,7 @@ def test_setting_a_user_quota_warns_that_snapshots_are_not_counted(cluster: Clus
 # --- hostile programs ---------------------------------------------------------------------------------------------------
 
 
-def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: bytes | None = None) -> Any:
+def send_as(user: User, mount: MountTableEntry, *requests: pb.Request, path: bytes | None = None) -> Any:
     """Send `requests` as `user` in one session. Return their errnos, or the error message if the session is refused."""
 
     def answer(channel: MountChannel, request: pb.Request) -> int:
@@ -309,7 +309,7 @@ def test_a_guessed_inode_number_does_not_bypass_an_unlistable_directory(here: Pa
     info = pb.Request(
         admin_call=pb.AdminCall(method="InodeInfo", request=admin_pb2.InodeInfoRequest(ino=ino).SerializeToString())
     )
-    errnos = answers(ALICE, mount, home, clone, info, named, clone, path=mount.in_volume(here))
+    errnos = send_as(ALICE, mount, home, clone, info, named, clone, path=mount.in_volume(here))
     assert errnos == [0, errno.ENOENT, errno.ENOENT, 0, 0]
 
 
@@ -322,7 +322,7 @@ def test_a_program_cannot_forge_credentials_or_send_privileged_requests(here: Pa
         pb.Request(admin_call=pb.AdminCall(method="RemoveTree")),
         pb.Request(admin_call=pb.AdminCall(method="Summary", request=b"\xff")),
     )
-    errnos = answers(ALICE, mount, *requests, path=mount.in_volume(here))
+    errnos = send_as(ALICE, mount, *requests, path=mount.in_volume(here))
     assert errnos == [errno.EACCES, errno.EPERM, errno.EPERM, errno.EINVAL, errno.EINVAL]
 
 
@@ -334,10 +334,10 @@ def test_root_in_a_container_stays_inside_its_bind_mount(here: Path, alice: Path
         outside = pb.Request(readdir=pb.ReadDir(ino=here.stat().st_ino))
         above = pb.Request(lookup=pb.Lookup(parent=alice.stat().st_ino, name=b".."))
         trusted = pb.Request(setxattr=pb.SetXattr(ino=alice.stat().st_ino, name=b"trusted.x"))
-        assert answers(ROOT, mount, above, outside, trusted) == [0, errno.ENOENT, errno.EPERM]
-        assert "outside the mount" in answers(ROOT, mount, path=b"")
+        assert send_as(ROOT, mount, above, outside, trusted) == [0, errno.ENOENT, errno.EPERM]
+        assert "outside the mount" in send_as(ROOT, mount, path=b"")
         (refusal,) = {
-            answers(ROOT, mount._replace(root=Path(claimed_root))) for claimed_root in ("/", f"/{here.name}", "/missing")
+            send_as(ROOT, mount._replace(root=Path(claimed_root))) for claimed_root in ("/", f"/{here.name}", "/missing")
         }
         assert "was moved" in refusal
 
@@ -360,8 +360,8 @@ def test_commands_cannot_reach_a_directory_that_another_mount_covers(here: Path,
             assert (code, f"hides the files at {alice}/set" in output) == (ExitCode.DENIED, True), output
         assert run(ALICE, f"file clone @ {other}/stolen", alice)[0]
         mount = require_mount(here, "")
-        assert "hides" in answers(ALICE, mount, path=mount.in_volume(other))
-        assert "was moved" in answers(ALICE, mount._replace(junction=mount.narrowed(other).place)), "it lies about its place"
+        assert "hides" in send_as(ALICE, mount, path=mount.in_volume(other))
+        assert "was moved" in send_as(ALICE, mount._replace(junction=mount.narrowed(other).place)), "it lies about its place"
         for line in ("quota list @", "trash restore @ .", "file clone @/set @/copy", "file remove @/copy"):
             ok(ALICE, line, other)
 
@@ -379,7 +379,7 @@ def test_a_rename_does_not_bring_a_hidden_directory_into_a_session(here: Path, a
                     channel.ask(listing)
             finally:
                 (other / "moved").rename(alice)
-        assert "just been renamed" in answers(ALICE, mount)
+        assert "just been renamed" in send_as(ALICE, mount)
 
 
 def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> None:
@@ -405,7 +405,7 @@ def test_chroot_does_not_bypass_the_check_for_covering_mounts(here: Path, alice:
     def act() -> object:
         os.chdir(mount.mountpoint)
         os.chroot(home)
-        return answers(ALICE, mount._replace(mountpoint=Path()))
+        return send_as(ALICE, mount._replace(mountpoint=Path()))
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(mounted(alice / "set", "-t", "tmpfs", "tmpfs"))
@@ -421,7 +421,7 @@ def test_covering_mounts_in_the_callers_own_namespace_are_respected(here: Path, 
         assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)
         with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
-            return answers(ALICE, require_mount(here, ""))
+            return send_as(ALICE, require_mount(here, ""))
 
     assert "hides" in as_user(ROOT, act)
 
@@ -472,7 +472,7 @@ def test_one_user_cannot_take_all_channels(alice: Path) -> None:
 def test_a_user_cannot_keep_a_snapshot_from_being_deleted(cluster: Cluster, here: Path) -> None:
     cluster.keelfs("snapshot", "create", here, "v0")
     mount = require_mount(here, "")
-    assert "inside a snapshot" in answers(ALICE, mount, path=mount.in_volume(here / ".snapshots/v0"))
+    assert "inside a snapshot" in send_as(ALICE, mount, path=mount.in_volume(here / ".snapshots/v0"))
 
 
 @pytest.mark.full
@@ -482,7 +482,7 @@ def test_a_guessed_snapshot_number_does_not_bypass_an_unlistable_directory(here:
     with contextlib.closing(MountChannel(mount, mount.in_volume(alice))) as channel:
         (snapshot,) = channel.ask(pb.Request(list_snapshots=pb.ListSnapshots(ino=channel.root))).snapshots
     delete = pb.Request(delete_snapshot=pb.DeleteSnapshot(number=snapshot.number))
-    assert answers(BOB, mount, delete) == answers(ALICE, mount, delete) == [errno.ENOENT]
+    assert send_as(BOB, mount, delete) == send_as(ALICE, mount, delete) == [errno.ENOENT]
 
 
 @pytest.mark.full
@@ -495,7 +495,7 @@ def test_a_channel_does_not_bypass_the_kernels_link_and_truncate_checks(here: Pa
     mount, inodes = require_mount(here, ""), [(alice / name).lstat().st_ino for name in ("link", "setuid", "plain")]
     links = [pb.Request(link=pb.Link(ino=ino, parent=alice.stat().st_ino, name=b"%d" % ino)) for ino in inodes]
     truncate = pb.Request(setattr=pb.SetAttr(ino=inodes[-1], valid=FATTR_SIZE))
-    assert answers(ALICE, mount, truncate, *links, path=mount.in_volume(alice)) == [errno.EPERM] * 3 + [0]
+    assert send_as(ALICE, mount, truncate, *links, path=mount.in_volume(alice)) == [errno.EPERM] * 3 + [0]
 
 
 def test_trash_restore_warns_that_it_skips_the_files_of_other_users(alice: Path) -> None:
@@ -531,7 +531,7 @@ def test_one_token_cannot_use_up_the_call_limit_of_its_identity(cluster: Cluster
     with contextlib.ExitStack() as stack:
         for _ in range(admin_calls.USER_CALLS_MAX):
             stack.enter_context(contextlib.closing(MountChannel(greedy, greedy.top))).ask(unfinished)
-        assert [answers(ROOT, mount, unfinished) for mount in (greedy, other)] == [[errno.EAGAIN], [0]]
+        assert [send_as(ROOT, mount, unfinished) for mount in (greedy, other)] == [[errno.EAGAIN], [0]]
 
 
 # --- other kinds of mounts ----------------------------------------------------------------------------------------------
@@ -564,7 +564,7 @@ def test_a_group_outside_the_grant_can_deny_access_but_not_allow_it(cluster: Clu
 
 
 @pytest.mark.full
-def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
+def test_a_command_reports_that_it_is_waiting_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
     lines = [
         [sys.executable, "-c", WITHOUT_RECORD, *name.split(), alice]
         for name in ("file summary", "find", "usage", "policy show")
@@ -582,7 +582,7 @@ def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: P
 
 
 @pytest.mark.full
-def test_a_mount_with_no_user_commands_refuses_commands(cluster: Cluster) -> None:
+def test_the_no_user_commands_option_makes_a_mount_refuse_commands(cluster: Cluster) -> None:
     assert "does not accept commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
     cluster.unmount("closed")
 
@@ -620,7 +620,7 @@ def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) ->
 
 
 @pytest.mark.full
-def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path) -> None:
+def test_users_see_only_their_own_quotas(cluster: Cluster, alice: Path) -> None:
     for account in (["--default-user"], ["--user", ALICE.uid], ["--group", BOB.groups[0]], ["--group", ALICE.gid]):
         cluster.keelfs("quota", "set", alice, *account, "--bytes", "5GiB")
     newcomer = BOB._replace(uid=4197)

@@ -133,7 +133,7 @@ async def test_the_result_of_a_retried_lookup_can_be_opened_even_if_replaced(pai
     assert (await lookup(fs_b, fs_b.root, b"f")).ino == first
     second = await _replace(fs_a, b"second")
     await until(lambda: _gone(fs_b, first), "the first file is removed")
-    fs_b.looks_again(USER.pid)
+    fs_b.expect_repeated_lookups(USER.pid)
     assert (await lookup(fs_b, fs_b.root, b"f")).ino == second
     third = await _replace(fs_a, b"third")
     await _replace(fs_a, b"fourth")

@@ -41,7 +41,7 @@ async def names_in(client: MetaClient, ino: int) -> list[bytes]:
     return [name for name in names if name not in {b".", b".."}]
 
 
-def exclusive(client: MetaClient, name: bytes) -> pb.Request:
+def exclusive_create(client: MetaClient, name: bytes) -> pb.Request:
     create = pb.Create(parent=client.root, name=name, mode=0o644, exclusive=True, cred=pb.Cred(uid=0, gid=0, skip_checks=True))
     return pb.Request(create=create)
 
@@ -58,7 +58,7 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
         n = 0
         while not stop:
             name = b"%d-%d" % (worker, n)
-            await client.change(exclusive(client, name))  # a duplicate would fail with EEXIST
+            await client.change(exclusive_create(client, name))  # a duplicate would fail with EEXIST
             acknowledged.append(name)
             n += 1
 
@@ -76,14 +76,14 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
     assert sorted(await names_in(client, client.root)) == sorted(acknowledged)
     assert len(client.session.held()) == len(acknowledged)
     with pytest.raises(FsError, match="EEXIST"):
-        await client.change(exclusive(client, acknowledged[0]))
+        await client.change(exclusive_create(client, acknowledged[0]))
     await client.close()
 
 
 async def test_an_open_unlinked_file_survives_a_server_restart_until_released(server: Server) -> None:
     await server.make_volume("data")
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
-    reply = await client.change(exclusive(client, b"f"))
+    reply = await client.change(exclusive_create(client, b"f"))
     ino = int.from_bytes(reply.attr[:8], "little")
     await client.change(pb.Request(unlink=pb.Unlink(parent=client.root, name=b"f", cred=pb.Cred(skip_checks=True))))
     await server.kill()
@@ -110,7 +110,7 @@ async def test_slice_and_inode_numbers_are_allocated_by_the_real_server(server: 
     slices = [await client.slice_ids.next() for _ in range(5000)]
     assert len(set(slices)) == 5000
     ino = await client.inode_ids.next()
-    request = exclusive(client, b"named")
+    request = exclusive_create(client, b"named")
     request.create.ino = ino
     assert int.from_bytes((await client.change(request)).attr[:8], "little") == ino
     await client.close()

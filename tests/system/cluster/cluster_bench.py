@@ -171,7 +171,7 @@ class Log:
             file.seek(self._start)
             return file.read().decode("utf-8", "replace")
 
-    def says(self, pattern: str) -> None:
+    def wait_for_text(self, pattern: str) -> None:
         """Wait until the log matches `pattern`."""
         wait_for(lambda: re.search(pattern, self.text), f"{pattern!r} in {self.path.name}:\n{self.text[-1500:]}")
 

@@ -60,7 +60,7 @@ class DirectReader:
                 self.stale.append(file_count - 1)
             await let_pass_async(0.002, "still several reads for each file")
 
-    def more(self, count: int) -> None:
+    def wait_for_progress(self, count: int) -> None:
         """Wait for `count` more replies."""
         goal = self.answers + count
         wait_for(lambda: self.answers >= goal, f"{count} more answers")

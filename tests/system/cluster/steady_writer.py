@@ -37,8 +37,8 @@ class SteadyWriter:
         except OSError as error:
             self.failed.append(error)
 
-    def more(self, count: int) -> None:
-        """Wait for `count` more files. Fails the test if the writer has got an error."""
+    def wait_for_progress(self, count: int) -> None:
+        """Wait for `count` more files, and assert that the writer has not failed."""
         goal = self.done + count
         wait_for(lambda: self.done >= goal or self.failed, f"{count} more files")
         self.check()

@@ -1,4 +1,4 @@
-"""With constant live data, nothing grows without a limit in a server or a mount. `python -m bench.churn` runs for longer."""
+"""Servers and mounts do not leak memory while files are created and removed. `python -m bench.churn` runs for longer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ JOBS = 2 * LIVE_JOBS
 
 
 @pytest.mark.full
-def test_the_census_finds_only_the_planted_leak(home: Path) -> None:
+def test_an_object_census_under_churn_finds_only_the_planted_leak(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.server.patch = cluster.mount_patch = "tests.system.cluster.planted_leak"
         cluster.start("--trash-days", 1)

@@ -110,7 +110,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     copy(ca, certs, "ca.crt")
     stolen = shutil.copytree(certs, cluster.home / "stolen")
     assert [authority["trusted_by"] for authority in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2
-    writer.more(20)
+    writer.wait_for_progress(20)
 
     cluster.keelfs("cluster", "certs", "reissue", ca)
     copy(ca, certs, "n?.*", "admin.*", "ann.*")
@@ -119,7 +119,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
         lambda: [(authority["nodes"], authority["sessions"]) for authority in health(cluster)["cas"]] == expected,
         "all use the new CA",
     )
-    writer.more(20)
+    writer.wait_for_progress(20)
 
     ports = [address for node in cluster.plan.nodes for address in (node.listen, node.admin, node.peer)]
     attempts = [(address, TlsFiles.of(stolen, name)) for address in ports for name in ("n1", "admin")]
@@ -128,7 +128,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     with held_open(cluster, TlsFiles.of(stolen, "admin")):
         copy(ca, certs, "ca.crt")
     assert not any(is_answered(*attempt) for attempt in attempts)
-    writer.more(20)
+    writer.wait_for_progress(20)
 
 
 @pytest.mark.timeout(600)
@@ -163,7 +163,7 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
             (part / "marks" / "after").mkdir()
             assert any((change.path or b"").endswith(b"after") for change in watched)
             cluster.kill(leader := cluster.leader())
-            writer.more(20)
+            writer.wait_for_progress(20)
         assert scrape(mount_metrics)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
 
         node_metrics = f"127.0.0.1:{free_port_pair()}"
@@ -203,5 +203,5 @@ def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
                 wait_for(lambda: sessions(mirror) == [0, 1], "the mount uses the new CA")
                 source.keelfs("cluster", "certs", "drop-ca", certs)
                 wait_for(lambda: sessions(source) == sessions(mirror) == [1], "the old CA is gone")
-                writer.more(200)
+                writer.wait_for_progress(200)
             mirror.unmount("mnt")

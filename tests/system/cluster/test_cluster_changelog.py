@@ -37,7 +37,7 @@ def test_a_followers_changelog_and_dump_include_a_mounts_latest_changes(cluster:
             changes = Changes(client, volume=VOLUME, after=start, once=True)
             assert b"/top/logged%d" % number in [change.path for change in changes]
             (top / f"dumped{number}").mkdir()
-            frames = dump_file.checked(io.BytesIO(b"".join(client.dump(VOLUME, b""))), "the dump")
+            frames = dump_file.verified_frames(io.BytesIO(b"".join(client.dump(VOLUME, b""))), "the dump")
             assert any(b"dumped%d" % number in frame.message for frame in frames)
 
 

@@ -43,17 +43,17 @@ class FailingCluster(Cluster):
     def add_volume(self, name: str) -> None:
         self.keelfs("format", self.url_of(name), "--store", f"file://{self.home}/objects-{name}")
 
-    def started(self) -> None:
+    def start_and_wait(self) -> None:
         """Start all nodes, and wait until all are in the cluster again. A damaged volume does not prevent this."""
         self.start_nodes()
 
         def all_connected() -> bool:
             view = self.view()
-            return view is not None and view.together == len(self.nodes)
+            return view is not None and view.reachable_voters == len(self.nodes)
 
         wait_for(all_connected, "all nodes together")
 
-    def fail(self) -> list[str]:
+    def wait_for_failure(self) -> list[str]:
         """Wait until a majority has exited, stop the cluster, and return the nodes whose logs advise `cluster waive`.
 
         The last node may not fail by itself, because it cannot commit the entry without the others.
@@ -96,7 +96,7 @@ def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
         assert "damaged, read-only" in cluster.keelfs("volume", "list", cluster.url).stdout
 
         cluster.stop()
-        cluster.started()
+        cluster.start_and_wait()
         assert refusal_of(main / "after") == errno.EROFS
         assert refusal_of(other / "free again") is None
 
@@ -107,7 +107,7 @@ def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
         cluster.same_state()
 
 
-def test_a_leader_that_alone_fails_to_apply_exits_without_client_errors(home: Path) -> None:
+def test_if_only_the_leader_fails_to_apply_it_exits_and_clients_get_no_error(home: Path) -> None:
     with FailingCluster(home, failing=("n1",)) as cluster:
         cluster.start()
         main = cluster.mount("main")
@@ -130,16 +130,16 @@ def test_waiving_a_failing_entry_without_a_volume_loses_no_acknowledged_change(h
         log_format.fill_repair(repair, Repair((KeyChange(failing_apply.POISON, b"", encode_counter(9)),)))
         with cluster.admin(cluster.leader()) as client, pytest.raises(ClientError):
             client.repair(repair)
-        failed = cluster.fail()
+        failed = cluster.wait_for_failure()
         assert len(failed) >= 2
         cluster.start_nodes()
-        assert len(cluster.fail()) >= 2, "they fail again at each start"
+        assert len(cluster.wait_for_failure()) >= 2, "they fail again at each start"
 
         match = re.search(WAIVE, (home / f"{failed[0]}.log").read_text())
         assert match is not None
         for node in cluster.plan.nodes:
             cluster.keelfs("cluster", "waive", match[1], "--data", cluster.plan.data(node))
-        cluster.started()
+        cluster.start_and_wait()
         assert (main / "before").read_bytes() == b"kept"
         assert refusal_of(main / "after") is None
         cluster.add_volume("another")

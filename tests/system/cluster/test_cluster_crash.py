@@ -27,8 +27,8 @@ class Rounds:
         self._rng = random.Random()
         self._verified_trees: dict[Path, dict[str, ObservedEntry]] = {}
 
-    def life(self, seed: int) -> None:
-        """Run one load, which must notice neither a kill of the leader nor one of all nodes."""
+    def run_round(self, seed: int) -> None:
+        """Run one workload while the leader is killed once and all nodes are killed once. It must see no error."""
         self._rng.seed(seed)
         load = Load(self._cluster.home / "mnt", self._cluster.home, str(seed))
         steps = [self._kill_leader, self._kill_all]
@@ -83,7 +83,7 @@ def test_acknowledged_changes_survive_kills_of_leaders_and_of_all_nodes(home: Pa
         cluster.start_mounted()
         rounds = Rounds(cluster)
         for seed in budget.seeds():
-            rounds.life(seed)
+            rounds.run_round(seed)
         rounds.finish()
 
 
@@ -94,6 +94,6 @@ def test_writes_continue_while_the_old_leader_is_dead(home: Path) -> None:
         with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:
             for _ in range(3):
                 cluster.kill(leader := cluster.leader())
-                writer.more(2)  # the first may have been answered before the kill
+                writer.wait_for_progress(2)  # the first may have been answered before the kill
                 cluster.nodes[leader].start()
                 cluster.healthy()

@@ -65,7 +65,7 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 0x10]))
 
 
-# -- wiped and rolled-back disks ------------ --------------------------------------------------------------------------------
+# -- wiped and rolled-back disks ---------------------------------------------------------------------------------------------
 
 
 def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster) -> None:
@@ -78,7 +78,7 @@ def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster)
         node_directory.join(data, cluster.plan.settings(cluster.place("n3")), cluster_id)
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
-        log.says(r"the disk of n3 is not the one that was a member: remove the node from the cluster and add it again")
+        log.wait_for_text(r"the disk of n3 is not the one that was a member: remove the node from the cluster and add it again")
         worker.wait_for_progress()
         view = cluster.view()
         assert view is not None
@@ -98,8 +98,8 @@ def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> Non
         for _ in range(starts):
             log = Log(cluster, "n3")
             cluster.nodes["n3"].start()
-            log.says("connected to node n1")
-            log.says("connected to node n2")
+            log.wait_for_text("connected to node n1")
+            log.wait_for_text("connected to node n2")
             worker.wait_for_progress()
             cluster.nodes["n3"].stop()
         shutil.rmtree(data)
@@ -107,7 +107,7 @@ def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> Non
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
         reason = "another copy of it was started as often" if starts == 1 else r"it counts \d+ starts, and \d+ were seen"
-        log.says(f"the disk of n3 is an old copy: {reason}.*Bring the newest disk back, or remove the node")
+        log.wait_for_text(f"the disk of n3 is an old copy: {reason}.*Bring the newest disk back, or remove the node")
         worker.wait_for_progress()
         replace(cluster, "n3")
 
@@ -227,7 +227,7 @@ def test_a_corrupt_partial_state_image_is_detected_and_fetched_again(damaged: Cl
         cluster.kill("n3")
         assert part.exists()
         cluster.nodes["n3"].start()
-        log.says(r"a state image was not installed: .*the chunk is damaged at byte")
+        log.wait_for_text(r"a state image was not installed: .*the chunk is damaged at byte")
         worker.wait_for_progress()
         cluster.healthy()
 
@@ -244,8 +244,8 @@ def test_a_state_image_corrupted_on_the_leaders_disk_is_recreated(damaged: Clust
         (image,) = (cluster.data(leader) / "images").glob("*.image")
         flip(image, image.stat().st_size - (1 << 20))
         cluster.thaw("n3")
-        follower.says("a state image was not installed")
-        log.says("a state image on the disk is damaged; another one is created: .*the chunk is damaged at byte")
+        follower.wait_for_text("a state image was not installed")
+        log.wait_for_text("a state image on the disk is damaged; another one is created: .*the chunk is damaged at byte")
         worker.wait_for_progress()
         cluster.healthy()
 
@@ -294,10 +294,10 @@ def test_periodic_verification_permanently_stops_a_corrupted_node(damaged: Clust
         change_a_value(cluster)
         log = Log(cluster, "n3")
         leader = Log(cluster, cluster.leader())
-        leader.says("the nodes hold the same state")  # only n1 and n2, because n3 is down
+        leader.wait_for_text("the nodes hold the same state")  # only n1 and n2, because n3 is down
         cluster.nodes["n3"].start()
         assert cluster.nodes["n3"].wait() == 5
-        log.says("this node must not continue: a majority has another state than this node at entry")
+        log.wait_for_text("this node must not continue: a majority has another state than this node at entry")
         assert "Traceback" not in log.text
         output = refused_start(cluster, "n3")
         assert "The data on this disk is wrong; remove this node from the cluster, and add it again" in output
@@ -360,5 +360,5 @@ def test_a_node_that_lost_its_start_counter_is_refused_as_an_old_copy(damaged: C
     (cluster.data("n3") / "peers").unlink()
     log = Log(cluster, "n3")
     cluster.nodes["n3"].start()
-    log.says(r"the disk of n3 is an old copy: it counts 1 starts, and \d+ were seen")
+    log.wait_for_text(r"the disk of n3 is an old copy: it counts 1 starts, and \d+ were seen")
     replace(cluster, "n3")

@@ -56,7 +56,7 @@ def add_node(cluster: Cluster, name: str) -> None:
     cluster.keelfs("cluster", "promote", name, cluster.address)
 
 
-def test_the_other_groups_serve_and_start_without_the_first(home: Path) -> None:
+def test_later_raft_groups_serve_and_start_while_the_first_group_is_down(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
         mount = cluster.mount("mnt")
@@ -64,7 +64,7 @@ def test_the_other_groups_serve_and_start_without_the_first(home: Path) -> None:
         cluster.kill(*ALL)
         store(mount / "a", "without the first group")
 
-        processes.end(
+        processes.stop_holders(
             group_directory.lock(group_directory.path(cluster.data(name), group)) for name in ("n1", "n2") for group in (2, 3)
         )
         cluster.nodes["n1"].start()  # alone in the first group
@@ -138,7 +138,7 @@ def test_a_group_can_run_on_learner_nodes_and_move_between_them(home: Path) -> N
         assert (cluster.mount("again", url=cluster.url_of("far")) / "a").read_text() == "kept"
 
 
-def test_one_group_is_recovered_on_its_last_node(home: Path) -> None:
+def test_cluster_recover_rebuilds_one_group_from_its_last_surviving_node(home: Path) -> None:
     with Cluster(home, 3, groups=2) as cluster:
         cluster.start("--group", 2)
         cluster.keelfs("cluster", "verify", cluster.address)
@@ -186,7 +186,7 @@ def test_draining_empties_a_group_and_group_add_reuses_it(home: Path) -> None:
         assert [group["draining"] for group in list_groups(cluster.address)] == [False] * 3
 
 
-def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
+def test_backup_restore_restores_all_raft_groups_or_a_single_one(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         store(cluster.mount("mnt") / "a", "kept")
@@ -304,7 +304,7 @@ def test_a_mirror_with_its_own_store_keeps_all_groups_files_if_the_source_is_los
             source.keelfs("volume", "move", source.url_of("moved"), "--group", 2)
             until(lambda: has_data(source, mirror), "all data")
             with source.admin() as client:
-                view = cluster_view.look_at_groups(client.addresses, source.connect)
+                view = cluster_view.query_all_groups(client.addresses, source.connect)
             assert not judge(view).problems
             assert all(best_cover(group.mirrors, "moved") for group in view.groups)
 

@@ -30,7 +30,7 @@ def test_locks_and_waits_survive_the_loss_of_leaders(home: Path) -> None:
             assert not first.answered()
             assert not second.answered()
             assert holder.do("write", "f", "1", 0) == 1
-            holder.tell("set", "f", "u", 0, 0)
+            holder.send("set", "f", "u", 0, 0)
             _lose_leader(cluster)
             assert holder.answer(60) == "ok"
             assert first.answer(60) == "ok"

@@ -42,9 +42,9 @@ def network(module_home: Path) -> Iterator[NetworkCluster]:
 @pytest.fixture
 def net(network: NetworkCluster) -> Iterator[NetworkCluster]:
     """The shared cluster with all faults removed. The teardown checks that all nodes have the same state."""
-    network.mend()
+    network.heal()
     yield network
-    network.mend()
+    network.heal()
     network.same_state()
 
 
@@ -105,16 +105,16 @@ def test_an_isolated_leader_is_replaced_and_serves_no_stale_read(net: NetworkClu
         SteadyWriter(mountpoint(net) / "cut-off") as writer,
         DirectReader(window, net.plan.client_tls, VOLUME, writer) as reader,
     ):
-        reader.more(20)
+        reader.wait_for_progress(20)
         began = time.monotonic()
         net.lab.cut(old, others(net, old))
         wait_for_new_leader(net, old)
-        writer.more(50)
+        writer.wait_for_progress(50)
         wait_for(lambda: role(net, old) == "follower", "the old leader to step down")
         wait_for(lambda: any(refused_at > began for refused_at, _ in reader.refusals), "the old leader to refuse")
-        writer.more(50)
+        writer.wait_for_progress(50)
         heal_without_election(net, old)
-        writer.more(50)
+        writer.wait_for_progress(50)
     print("refusals of the old leader:", sorted({reason for _, reason in reader.refusals}))
 
 
@@ -122,11 +122,11 @@ def test_an_isolated_leader_is_replaced_and_serves_no_stale_read(net: NetworkClu
 def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkCluster, deaf: bool) -> None:
     old = net.leader()
     with SteadyWriter(mountpoint(net) / f"one-way-{deaf}") as writer:
-        writer.more(20)
+        writer.wait_for_progress(20)
         for other in others(net, old):
             net.lab.sever(*((other, old) if deaf else (old, other)))
         wait_for_new_leader(net, old)
-        writer.more(100)
+        writer.wait_for_progress(100)
         heal_without_election(net, old)
 
 
@@ -135,13 +135,13 @@ def test_a_follower_cut_off_only_from_the_leader_causes_no_election(net: Network
     follower = others(net, leader)[0]
     before = term(net)
     with SteadyWriter(mountpoint(net) / "pairwise") as writer:
-        writer.more(20)
+        writer.wait_for_progress(20)
         began = time.monotonic()
         net.lab.cut(leader, [follower])
         wait_for(lambda: knows_no_leader(net, follower), f"{follower} to miss its leader")
         # The follower now asks for votes at every election timeout. Let several pass, none of which may start a new term.
         while time.monotonic() < began + 8:
-            writer.more(20)
+            writer.wait_for_progress(20)
         assert barrier_at(net, follower) in ("not-leader", "no-quorum")
         heal_without_election(net, follower)
     assert term(net) == before
@@ -177,15 +177,15 @@ def test_a_client_cut_off_only_from_the_leader_keeps_working_and_keeps_its_locks
     other = net.mount("other")
     with SteadyWriter(mountpoint(net) / "client") as writer, open(mountpoint(net) / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        writer.more(20)
+        writer.wait_for_progress(20)
         leader, before = net.leader(), term(net)
         net.lab.cut(CLIENT, [leader])
-        writer.more(50)
+        writer.wait_for_progress(50)
         with open(other / "lock") as rival, pytest.raises(BlockingIOError):
             fcntl.flock(rival, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert (net.leader(), term(net)) == (leader, before)
         net.lab.heal()
-        writer.more(50)
+        writer.wait_for_progress(50)
     net.unmount("other")
 
 
@@ -250,7 +250,7 @@ def test_five_nodes_in_a_ring_make_progress_without_endless_elections(home: Path
             cluster.lab.cut(name, [other for other in others(cluster, name) if other not in neighbors])
         began = time.monotonic()
         while time.monotonic() < began + 30:
-            writer.more(50)
+            writer.wait_for_progress(50)
         assert term(cluster) <= before + 3
         cluster.lab.heal()
         cluster.same_state()

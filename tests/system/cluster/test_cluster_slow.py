@@ -22,12 +22,12 @@ def test_a_frozen_leader_is_replaced_without_client_errors(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:
-            writer.more(20)
+            writer.wait_for_progress(20)
             frozen = cluster.leader()
             cluster.freeze(frozen)
-            writer.more(50)
+            writer.wait_for_progress(50)
             cluster.thaw(frozen)
-            writer.more(50)
+            writer.wait_for_progress(50)
         assert cluster.leader() != frozen
         cluster.same_state()
 

@@ -25,5 +25,5 @@ def test_acknowledged_changes_survive_kills(home: Path, budget: Budget) -> None:
         rounds.mount()
         deadline_s = time.monotonic() + budget.seconds
         while rounds.kills < 4 or time.monotonic() < deadline_s:
-            rounds.life()
+            rounds.run_round()
         rounds.finish()

@@ -162,8 +162,9 @@ def test_a_client_frozen_past_its_ttl_stores_its_writes_and_reads_no_wrong_data(
 
 
 def test_a_client_whose_session_expired_continues_without_errors(home: Path) -> None:
-    """Only locks are lost. Calls that began during the freeze complete normally, and long-lived kernel caches are
-    invalidated.
+    """Only locks are lost.
+
+    Calls that began during the freeze complete normally, and long-lived kernel caches are invalidated.
     """
     with short_sessions(home) as cluster:
         caching_mount = cluster.mount("kept", "--attr-cache", "600s", "--entry-cache", "600s")

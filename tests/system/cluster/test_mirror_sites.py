@@ -34,7 +34,7 @@ from tests.system.cluster.steady_writer import SteadyWriter
 
 #: Characters of each node's and mount's log that a failure shows.
 LOG_SHOWN = 6000
-#: The nodes of the source. All nodes share this machine's cores while they start and hold elections.
+#: The nodes of the source.
 SOURCE = ("n1", "n2", "n3")
 #: Sessions live as long as they do by default: on a busy machine a killed node may take 20 s to serve again.
 OPTIONS = ("--session-ttl", "60s")
@@ -144,14 +144,14 @@ def test_mirrors_converge_despite_partitions_and_killed_nodes(home: Path, budget
         with contextlib.ExitStack() as stack:
             writers = [stack.enter_context(SteadyWriter(top / f"site{number}")) for number, top in enumerate(tops)]
             for writer in writers:
-                writer.more(20)
+                writer.wait_for_progress(20)
             for seed in budget.seeds():
                 rng = random.Random(seed)
                 inject_fault_and_heal(rng, source, copies)
                 for site_number, top in enumerate(tops):
                     (top / f"site{site_number}" / f"data{seed}").write_bytes(rng.randbytes(rng.randrange(200_000)))
                 for writer in writers:
-                    writer.more(5)
+                    writer.wait_for_progress(5)
         sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
         source_index = last_index(source)
         for copy in copies:

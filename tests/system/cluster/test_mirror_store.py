@@ -26,7 +26,7 @@ def write(top: Path, numbers: Iterable[int], rng: random.Random) -> None:
         (top / f"f{number}").write_bytes(rng.randbytes(rng.choice([100, 5000, 300_000, 2_500_000])))
 
 
-def has_all(mirror: Cluster, index: int) -> bool:
+def has_all_data(mirror: Cluster, index: int) -> bool:
     """Return whether the mirror has copied all data up to the source's `index`."""
     with mirror.admin() as client:
         status = client.mirror_status()
@@ -49,7 +49,7 @@ def test_a_mirror_serves_all_files_and_is_promoted_without_the_sources_store(hom
         mirror = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
         try:
             mirror.server.start()
-            wait_for(lambda: has_all(mirror, 1), "the mirror's store to be filled")
+            wait_for(lambda: has_all_data(mirror, 1), "the mirror's store to be filled")
             [copier] = copier_pids(mirror)
             write(home, range(5, 14), rng)  # overwrites some of the files
             os.kill(copier, signal.SIGKILL)
@@ -57,7 +57,7 @@ def test_a_mirror_serves_all_files_and_is_promoted_without_the_sources_store(hom
             expected = sums(home)
             cluster.unmount("mnt")  # stores all dirty data, so that the index below is final
             last = cluster.status()["index_applied"]
-            wait_for(lambda: has_all(mirror, last), "what came later to be there, too")
+            wait_for(lambda: has_all_data(mirror, last), "what came later to be there, too")
             assert copier_pids(mirror) != [copier]
             cluster.server.stop()
             (cluster.home / "objects").rename(cluster.home / "gone")
@@ -126,7 +126,7 @@ def test_a_mirrors_store_is_complete_despite_kills_of_its_server_and_copier(home
             expected = sums(home)
             cluster.unmount("mnt")
             last = cluster.status()["index_applied"]
-            wait_for(lambda: has_all(mirror, last), "all to be there")
+            wait_for(lambda: has_all_data(mirror, last), "all to be there")
             cluster.server.stop()
             (cluster.home / "objects").rename(cluster.home / "gone")
             assert sums(cluster.mount("away", url=mirror.url)) == expected

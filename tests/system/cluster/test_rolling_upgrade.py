@@ -102,7 +102,7 @@ def start_mirror(source: Cluster, old: Path) -> Cluster:
     return mirror
 
 
-def mirror_follows(source: Cluster, mirror: Cluster) -> None:
+def wait_for_mirror(source: Cluster, mirror: Cluster) -> None:
     """Wait until the mirror has caught up. It halts if the digest of any record differs, which fails the test."""
     with source.admin(source.leader()) as leader:
         index = leader.status(brief=True).index_applied
@@ -206,10 +206,10 @@ def test_two_consecutive_releases_work_together(home: Path) -> None:
             else:
                 replace(mirror, "n1", release)
                 mirror.server.start()
-            mirror_follows(cluster, mirror)
+            wait_for_mirror(cluster, mirror)
         command(old, cluster, "fsck", cluster.url)  # the old release cannot read the state after its format is raised
         finalize(cluster, pair)
-        mirror_follows(cluster, mirror)
+        wait_for_mirror(cluster, mirror)
         cluster.keelfs("snapshot", "create", f"{cluster.url}/shared", "upgraded")
         advance(writers, KEPT + 5)  # mounts of both releases remove every file that the snapshot has
         snapshot_files = {path.name: path.read_bytes() for path in (home / "new/shared/.snapshots/upgraded").iterdir()}

@@ -59,7 +59,7 @@ def switch_to(site: Cluster) -> dict[str, Any]:
     return dict(json.loads(keelfs("mirror", "switchover", site.address, "--yes", "--json").stdout))
 
 
-def test_a_failback_copies_only_what_is_missing_and_the_backups_follow(home: Path) -> None:
+def test_a_failback_copies_only_missing_blocks_and_keeps_backups_working(home: Path) -> None:
     with two_sites(home) as (east, west):
         east.unmount("mnt")
         [earlier] = json.loads(keelfs("backup", "run", east.url, "--json").stdout)
@@ -199,7 +199,7 @@ def test_a_switchover_resumes_after_a_crash_at_each_step(home: Path, monkeypatch
         for source, target in ((east, west), (west, east)):
             crashed_requests.clear()
             while not attempt(source, target):
-                # Each step kills the source in one direction, the target in the other.
+                # So each step is followed by a kill of the source in one switchover, and of the target in the other.
                 victim = (east, west)[len(crashed_requests) % 2]
                 victim.server.kill()
                 victim.server.start()

@@ -40,7 +40,7 @@ class Chart:
     def __init__(self, home: Path, api: StoredApi, replicas: int = 1, groups: int = 1) -> None:
         self.home, self.api, self.replicas, self.groups = home, api, replicas, groups
         self.store = f"file://{home}/objects"
-        self.values = backups.Values([self.store])
+        self.values = backups.BackupValues([self.store])
         self.ports = free_ports(replicas, 3 * groups)
         self.any_admin = f"127.0.0.1:{self.ports[0] + 1}"
         self.tls = ClientTlsFiles(*(home / issuing.ADMIN / name for name in ("ca.crt", "tls.crt", "tls.key")))
@@ -159,11 +159,11 @@ def test_the_setup_job_stores_the_key_in_a_secret_before_enabling_backups(
         with pytest.raises(ClientError, match=r"keelfs-recovery needs recovery\.key"):
             chart.job()
         chart.put_secret(backups.SECRET, {backups.KEY: KEY.hex()})
-        chart.values = backups.Values([f"file://{chart.home}/other", chart.store])
+        chart.values = backups.BackupValues([f"file://{chart.home}/other", chart.store])
         chart.job()
         assert (client.backup_settings().store, client.backup_settings().secret) == (chart.values.stores[0], KEY)
 
-        with source.of_cluster(client.backup_settings()) as current:
+        with source.open_cluster_archive(client.backup_settings()) as current:
             chart.values = replace(chart.values, ticket=backups.ticket_of(current.archive))
     with pytest.raises(ClientError, match="Remove the value"):
         chart.job()
@@ -205,14 +205,14 @@ def test_a_restore_ticket_restores_the_cluster_only_once(chart: Chart, monkeypat
 def test_the_first_pod_creates_a_cluster_only_if_no_backups_can_exist(chart: Chart) -> None:
     broken_store, other = chart.home / "away", f"file://{chart.home}/other"
     broken_store.touch()
-    chart.values = backups.Values([f"file://{broken_store}"])
+    chart.values = backups.BackupValues([f"file://{broken_store}"])
     assert "cannot tell whether" in chart.refusal()
 
-    chart.values = backups.Values([chart.store], "0123456789abcdef-1")
+    chart.values = backups.BackupValues([chart.store], "0123456789abcdef-1")
     assert "because backup.restore is set" in chart.refusal()
 
     with contextlib.closing(open_store(other)) as store:
         Archive(store, "0123456789abcdef", KEY).create()
     for stores in ([other, chart.store], [chart.store, other]):
-        chart.values = backups.Values(stores)
+        chart.values = backups.BackupValues(stores)
         assert f"cluster 0123456789abcdef in {other} needs the recovery key" in chart.refusal()

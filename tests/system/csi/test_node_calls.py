@@ -32,7 +32,7 @@ REQUIRED: Final = {
 }
 BLOCK: Final = csi.VolumeCapability(block=csi.VolumeCapability.BlockVolume(), access_mode=Mode(mode=Mode.SINGLE_NODE_WRITER))
 INVALID, PRECONDITION = StatusCode.INVALID_ARGUMENT, StatusCode.FAILED_PRECONDITION
-WRONG: Final[list[tuple[str, dict[str, Any], StatusCode]]] = [
+INVALID_CALLS: Final[list[tuple[str, dict[str, Any], StatusCode]]] = [
     ("StageVolume", {"volume_id": "x" * 2000}, INVALID),
     ("StageVolume", {"staging_target_path": "relative"}, INVALID),
     ("StageVolume", {"volume_capability": csi.VolumeCapability()}, INVALID),
@@ -85,7 +85,7 @@ def test_a_node_call_with_a_missing_argument_is_refused(scene: Scene, method: st
         scene.call(method, **{field: None})
 
 
-@pytest.mark.parametrize(("method", "fields", "code"), WRONG)
+@pytest.mark.parametrize(("method", "fields", "code"), INVALID_CALLS)
 def test_a_node_call_with_an_invalid_argument_is_refused(
     scene: Scene, method: str, fields: dict[str, Any], code: StatusCode
 ) -> None:
@@ -98,7 +98,7 @@ def test_staging_a_missing_directory_returns_not_found(scene: Scene) -> None:
         scene.call("StageVolume", "nothing")
 
 
-def test_a_path_below_a_junction_is_refused_with_the_volume_and_path_to_set(scene: Scene) -> None:
+def test_staging_a_path_below_a_junction_fails_and_suggests_the_right_parameters(scene: Scene) -> None:
     cluster = scene.cluster
     cluster.keelfs("format", cluster.url_of(scene.name), "--store", cluster.store)
     cluster.keelfs("volume", "attach", scene.name, f"{cluster.url}/{scene.name}/far")
@@ -187,7 +187,7 @@ def test_a_volume_is_published_to_pods_in_parallel_with_per_pod_options(scene: S
     scene.leave("a", *pods, "first", "second")
 
 
-def test_a_link_in_a_shared_mount_cannot_bind_the_nodes_files(scene: Scene) -> None:
+def test_a_symlink_in_a_shared_mount_cannot_expose_host_files_to_a_pod(scene: Scene) -> None:
     (scene.shared / "link").symlink_to("/etc")
     scene.call("StageVolume", "link", "p1", {"mountSharing": "class", "warmup": "/,passwd"})
     with refused(StatusCode.UNAVAILABLE, "not a link"):
@@ -210,7 +210,7 @@ def test_retried_calls_succeed_after_a_cancellation_or_a_driver_crash(scene: Sce
             if seed % 3 != 2:
                 scene.kill_driver()
                 scene.start()
-            scene.insist(method)
+            scene.call_until_ok(method)
             if method == "PublishVolume":
                 (scene.target() / "round").write_text(str(seed))
                 assert len(scene.mounts()) == 2

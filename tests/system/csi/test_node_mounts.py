@@ -56,7 +56,7 @@ def test_an_open_file_survives_restarts_of_the_driver_and_the_mount_pod(scene: S
         scene.kill_driver()
         log.write(b"b")
         scene.start()
-        scene.insist("PublishVolume")  # once the driver answers, it holds a spare FUSE descriptor
+        scene.call_until_ok("PublishVolume")  # once the driver answers, it holds a spare FUSE descriptor
         scene.kill_pods()
         log.write(b"c")
         second = wait_for_one_pod(scene, "keelfs:1", but=first)
@@ -148,7 +148,7 @@ def test_the_node_plugin_cleans_up_stale_mounts_and_pods_after_a_reboot(scene: S
     [pod] = scene.pods()
     scene.write("pods/orphan.json", pod | {"metadata": pod["metadata"] | {"name": "orphan"}})
     scene.start()
-    scene.insist("UnpublishVolume")
+    scene.call_until_ok("UnpublishVolume")
 
 
 def test_mount_tokens_have_least_privilege_and_are_renewed_from_the_secret(scene: Scene) -> None:
@@ -178,12 +178,9 @@ def test_mount_tokens_have_least_privilege_and_are_renewed_from_the_secret(scene
 
 
 def test_a_volume_key_stays_in_memory_and_a_new_pod_gets_the_rotated_key(cluster: Cluster, home: Path) -> None:
-    old_key, new_key, url, parameters = (
-        "a1" * 32,
-        "b2" * 32,
-        cluster.url_of("vault"),
-        {"volume": "vault", "directory": "", "path": ""},
-    )
+    old_key, new_key = "a1" * 32, "b2" * 32
+    url = cluster.url_of("vault")
+    parameters = {"volume": "vault", "directory": "", "path": ""}
 
     def with_keys(*words: str, keys: str) -> None:
         keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
@@ -242,7 +239,7 @@ def test_a_frozen_mount_is_reported_as_abnormal_and_blocks_no_call(cluster: Clus
         scene.leave()
 
 
-def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
+def test_any_user_can_write_through_a_grant_that_maps_all_users_to_one(scene: Scene) -> None:
     scene.directory.chmod(0o755)  # the other user must be able to traverse it
     os.chown(scene.shared / "a", 500, 500)
     (scene.shared / "a").chmod(0o700)

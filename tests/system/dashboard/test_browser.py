@@ -90,7 +90,7 @@ class Tab:
     def row(self, table, text):
         return self.rows(table).filter(has_text=text)
 
-    def shows(self, text):
+    def expect_text(self, text):
         expect(self.page.locator("main")).to_contain_text(text)
 
     def menu(self):
@@ -161,7 +161,7 @@ def test_the_space_map_and_its_table_link_to_subdirectories(admin):
     admin.follow("images/")
     expect(admin.row("Entries by size", "train.tar")).to_contain_text("86%")
     admin.follow("test")
-    admin.shows("archive.tar")
+    admin.expect_text("archive.tar")
 
 
 def test_the_volume_page_shows_size_history_and_quotas(admin):
@@ -183,7 +183,7 @@ def test_sessions_can_be_sorted_searched_and_opened(admin):
     admin.press("Search")
     expect(admin.rows("Sessions")).to_have_count(1)
     admin.rows("Sessions").get_by_role("link").click()
-    admin.shows("This mount waits for its object store")
+    admin.expect_text("This mount waits for its object store")
     expect(admin.row("Operations", "fsync")).to_be_visible()
 
 
@@ -202,10 +202,10 @@ def test_a_tree_is_restored_from_the_trash(admin, scene):
     admin.open("/trash")
     expect(admin.row("Removed files", "/home/ada/draft.txt")).to_contain_text("1 MiB")
     admin.follow("Restore: old")
-    admin.shows("Restore old in volume test?")
+    admin.expect_text("Restore old in volume test?")
     assert not (scene.fast / "old").exists()
     admin.press("Restore")
-    admin.shows("3 files and directories are restored.")
+    admin.expect_text("3 files and directories are restored.")
     assert (scene.fast / "old/logs/monday").stat().st_size == 20 * scenes.MIB
     admin.follow("Continue")
     expect(admin.row("Removed files", "/old/")).to_have_count(0)
@@ -229,7 +229,7 @@ def test_the_kubernetes_page_links_problems_to_pods_and_updates_live(admin, scen
     expect(problems.first).to_contain_text("The node is not ready")
     expect(admin.rows("Pods")).to_have_count(50)
     admin.follow("Next")
-    admin.shows("51 to 100 of 3,00")
+    admin.expect_text("51 to 100 of 3,00")
     with admin.page.expect_navigation():
         problems.filter(has_text="refuses the grant").get_by_role("link", name="1 pod").click()
     expect(admin.rows("Pods")).to_have_text([re.compile("refused.*Pending.*refuses the grant", re.DOTALL)])
@@ -247,7 +247,7 @@ def test_the_kubernetes_page_links_problems_to_pods_and_updates_live(admin, scen
     assert "test:/speech" not in admin.page.content()
     expect(admin.rows("Claims")).to_have_text([re.compile("late.*The claim is nearly full", re.DOTALL)])
     admin.open("/")
-    admin.shows("kubectl -n vision edit pvc late")
+    admin.expect_text("kubectl -n vision edit pvc late")
     assert not re.search("quota set|pv-vision-late", admin.page.content())
     assert sorted(scene.kubernetes.lists.values()) == [1] * 7
 
@@ -259,9 +259,9 @@ def test_an_operator_sees_no_file_names_but_can_start_a_backup(tab):
     assert not re.search("checkpoints|:/speech|directory /", tab.page.content())  # `speech` is also a namespace
     for path in ("/space", "/usage", "/quotas", "/trash", "/changelog"):
         assert tab.open(path).status == 403
-        tab.shows("has only the role operator")
+        tab.expect_text("has only the role operator")
     tab.open("/volume?volume=test")
-    tab.shows("Your role does not show quotas")
+    tab.expect_text("Your role does not show quotas")
     tab.follow("Backups")
     expect(tab.row("Backups", "test")).to_contain_text(
         re.compile("backed up.*everything, if the store is at the site.*never", re.DOTALL)
@@ -297,7 +297,7 @@ def test_hostile_names_are_rendered_as_plain_text(admin, scene):
     admin.open("/space?volume=test&path=builds")
     with admin.page.expect_navigation():
         admin.row("Entries by size", HOSTILE_SHOWN).get_by_role("link").click()
-    admin.shows("inner/")
+    admin.expect_text("inner/")
     for path in ("/trash?volume=test", "/changelog?volume=test&path=builds"):
         admin.open(path)
         while not admin.page.get_by_text(HOSTILE_SHOWN).count():
@@ -305,7 +305,7 @@ def test_hostile_names_are_rendered_as_plain_text(admin, scene):
     with ThreadPoolExecutor(1) as thread, asyncio.Runner() as runner:  # Playwright has this thread's event loop
         client = thread.submit(runner.run, connect(scene.cluster.url, "<script>alert(1)</script>\u202e")).result()
         admin.open("/sessions?search=script")
-        admin.shows("<script>alert(1)</script>")
+        admin.expect_text("<script>alert(1)</script>")
         thread.submit(runner.run, client.close()).result()
         thread.submit(runner.close).result()
 
@@ -354,20 +354,20 @@ def test_pages_can_be_navigated_with_the_keyboard_alone(admin):
             keys.press("Tab")
             with page.expect_navigation():
                 keys.press("Enter")
-    admin.shows("images/")
+    admin.expect_text("images/")
 
 
 def test_pages_work_without_javascript(browser, scene):
     with browser.new_context(java_script_enabled=False) as context:
         tab = Tab(context.new_page(), scene).paste_token("admin", "/space?volume=test")
         tab.follow("models/")
-        tab.shows("large/")
+        tab.expect_text("large/")
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
 
 
 def test_the_mirrors_page_shows_the_status_at_both_source_and_mirror(admin, scene):
     admin.open("/mirrors")
-    admin.shows("This cluster has no mirrors")
+    admin.expect_text("This cluster has no mirrors")
     mirror = scene.add_mirror()
     expect(admin.row("Mirrors", mirror.place("n1").admin)).to_contain_text("following")
     admin.page.goto("about:blank")
@@ -375,8 +375,8 @@ def test_the_mirrors_page_shows_the_status_at_both_source_and_mirror(admin, scen
         admin.origin = served.origin
         admin.page.goto(served.link)
         admin.follow("Mirrors")
-        admin.shows("This cluster is a mirror, and follows its source.")
-        admin.shows("Last contact with the source")
+        admin.expect_text("This cluster is a mirror, and follows its source.")
+        admin.expect_text("Last contact with the source")
         admin.page.goto("about:blank")
 
 
@@ -404,7 +404,7 @@ def test_every_page_supports_phones_screen_readers_and_dark_mode(admin, part):
 
 def test_the_overview_shows_health_slow_mounts_and_growth_without_scrolling(admin, scene):
     admin.open("/")
-    admin.shows(re.compile(r"The servers work, but there are \d+ warnings[^.]*\.\s+The node is not ready \(pod "))
+    admin.expect_text(re.compile(r"The servers work, but there are \d+ warnings[^.]*\.\s+The node is not ready \(pod "))
     expect(admin.page.get_by_role("img", name=re.compile("^Operations per second: at most [0-9.]*[1-9]"))).to_be_visible()
     victim = min(scene.cluster.nodes.keys() - {scene.cluster.leader()})
     scene.cluster.kill(victim)
@@ -415,7 +415,7 @@ def test_the_overview_shows_health_slow_mounts_and_growth_without_scrolling(admi
     expect(growing).to_contain_text(f"test:/{scenes.GROWING}")
     for part in (health, slow, growing):
         expect(part).to_be_in_viewport(ratio=1)
-    admin.shows("waits for its object store")
+    admin.expect_text("waits for its object store")
     admin.follow("Nodes")
     expect(admin.row("Nodes", victim)).to_contain_text("does not answer")
 
@@ -433,15 +433,15 @@ def test_the_nodes_page_can_transfer_leadership(admin, scene):
 def test_the_overview_works_without_a_leader_and_without_any_node(admin, scene):
     cluster = scene.cluster
     admin.open("/")
-    admin.shows("Busiest directories")
+    admin.expect_text("Busiest directories")
     try:
         leader = cluster.leader()
         followers = [name for name, node in cluster.nodes.items() if node.runs and name != leader]
         cluster.kill(leader, *followers[1:])
-        admin.shows("The cluster is down, because there is no leader: 1 of 3 voters answer")
-        admin.shows("Some figures are from")
+        admin.expect_text("The cluster is down, because there is no leader: 1 of 3 voters answer")
+        admin.expect_text("Some figures are from")
         cluster.kill(*cluster.nodes)
-        admin.shows("No node of the cluster answers.")
+        admin.expect_text("No node of the cluster answers.")
         assert admin.open("/backups").status == 503
     finally:
         cluster.start_nodes(name for name, node in cluster.nodes.items() if not node.runs)
@@ -452,4 +452,4 @@ def test_an_open_page_warns_when_the_dashboard_has_stopped(shared, scene):
     tab = Tab(shared, scene).log_in("admin")
     tab.open("/")
     scene.served.process.send_signal(signal.SIGTERM)
-    tab.shows("The dashboard does not answer, so this page is out of date.")
+    tab.expect_text("The dashboard does not answer, so this page is out of date.")

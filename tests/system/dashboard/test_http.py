@@ -143,7 +143,7 @@ def test_the_login_link_works_once_and_sets_a_protected_cookie(served):
     assert served.process.log.read_text().count(path) == 1, "only where it was printed"
 
 
-def test_bad_tokens_are_refused(served, cluster, tmp_path):
+def test_login_refuses_invalid_tokens(served, cluster, tmp_path):
     make_ca(tmp_path)
     cases = {
         "damaged": "ü.<b>.x",
@@ -187,7 +187,7 @@ def test_logout_also_invalidates_copies_of_the_cookie(admin):
     assert admin.get("/volumes", Cookie=cookie).status == 303
 
 
-def test_a_revocation_ends_a_login(served, cluster):
+def test_revoking_a_grant_logs_its_visitor_out(served, cluster):
     cluster.keelfs("grant", "add", "dash-brief", cluster.address, "--role", "operator")
     visitor = Visitor(served.origin).log_in(token_of(CERTS, "dash-brief"))
     assert visitor.get("/volumes").status == 200
@@ -283,7 +283,7 @@ def children(pid):
 
 
 @pytest.mark.full
-def test_a_dashboard_refuses_to_start_unsafely(cluster):
+def test_the_dashboard_refuses_a_public_address_without_https_and_a_missing_role(cluster):
     assert "need HTTPS" in keelfs("cluster", "dashboard", cluster.address, "--listen", "0.0.0.0:0", check=False).stderr
     assert (
         "role admin or operator"

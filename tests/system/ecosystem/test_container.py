@@ -59,7 +59,7 @@ def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(t
     wait_for(lambda: refusals(team), "a refusal in the log")
 
 
-def test_a_transaction_survives_a_failover(team, monkeypatch):
+def test_an_fsspec_transaction_survives_a_failover(team, monkeypatch):
     cluster, certs = team.cluster, team.cluster.plan.certs
     make_client(certs, "job")
     cluster.keelfs("grant", "add", "job", team.url, "--as", f"{UID}:{UID}")

@@ -212,7 +212,7 @@ def test_copies_share_data_and_moves_keep_the_inode(keel, top, here, cluster):
     assert (here / "new/place").stat().st_ino == ino
 
 
-def test_a_move_to_another_volume_copies(keel, top, here, cluster):
+def test_a_move_to_another_volume_copies_and_then_removes_the_files(keel, top, here, cluster):
     keelfs("format", cluster.url_of("second"), "--store", f"file://{cluster.home}/second")
     keel.pipe(f"{top}/dir/large", LARGE)
     keel.mv(f"{top}/dir", f"{cluster.address}/second/dir", recursive=True)

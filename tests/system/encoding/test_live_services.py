@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.plaintext import MARKER, any_has, marked
+from tests.kit.plaintext import MARKER, any_file_contains, marked
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.held_mounts import Held
 from tests.kit.real.programs import CACHE
@@ -83,7 +83,7 @@ def test_no_data_is_lost_when_leaders_die_during_writes_and_key_rotations(home: 
         assert contents(cluster.mount("new") / "d") == files
         cluster.same_state()
         cluster.keelfs("fsck", "--deep", cluster.url)
-    assert not any_has(home, MARKER)
+    assert not any_file_contains(home, MARKER)
 
 
 @pytest.mark.usefixtures("key_file")
@@ -116,13 +116,13 @@ def test_a_presigned_tenant_can_read_its_encrypted_packs_and_spills(home: Path, 
 
         numbers = itertools.count()
         wait_for(has_spilled, "a crash before the pack is stored")
-        assert not any_has(held_mount.state, MARKER)
+        assert not any_file_contains(held_mount.state, MARKER)
         assert compacted(cluster, "spilled_bytes") > 0
         assert compacted(cluster, "spilled_bytes", "--dry-run") == 0
         repacked = cluster.mount("repacked", *token, url=url)
         assert contents(repacked / "d") == files
         assert contents(repacked / str(next(numbers) - 1)) == dict.fromkeys("ab", marked(9000))
-    assert not any_has(home, MARKER)
+    assert not any_file_contains(home, MARKER)
 
 
 @pytest.fixture
@@ -172,4 +172,4 @@ def test_volume_keys_can_be_fetched_from_vault_and_rotated(home: Path, vault: Ca
         refused = cluster.keelfs("mount", cluster.url, home / "refused", "--key-command", unwrap, check=False)
         assert (refused.returncode, "Vault is sealed" in refused.stderr) == (12, True), refused.stderr
     secret = (home / "new.key").read_bytes()
-    assert not any(any_has(path, secret) for path in (cluster.data(), *home.glob("*.log")))
+    assert not any(any_file_contains(path, secret) for path in (cluster.data(), *home.glob("*.log")))

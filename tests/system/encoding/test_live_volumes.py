@@ -21,7 +21,7 @@ from keelfs.objects.layout import ObjectNames
 from keelfs.objects.stores import open_store
 from keelfs.protos import dump_frames
 from tests.kit.client.tampering import with_checksums
-from tests.kit.plaintext import MARKER, any_has, marked
+from tests.kit.plaintext import MARKER, any_file_contains, marked
 from tests.kit.real.cluster import Cluster, Process
 from tests.kit.real.held_mounts import Held, children
 from tests.kit.stores.object_servers import CREDENTIALS
@@ -74,9 +74,9 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
         with contextlib.suppress(PermissionError):  # a program in core_pattern gets a core whatever the limit is
             resource.prlimit(worker, resource.RLIMIT_CORE, (resource.RLIM_INFINITY,) * 2)
         os.kill(worker, signal.SIGABRT)
-        held_mount.serves(1)
+        held_mount.wait_until_serving(1)
     assert all(path.read_bytes() == data for path, data in files.items())
-    in_records = any_has(held_mount.state, MARKER)  # a dropped record keeps its bytes
+    in_records = any_file_contains(held_mount.state, MARKER)  # a dropped record keeps its bytes
     held_mount.end()
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
     server.keelfs("backup", "run", url)
@@ -91,16 +91,16 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     if key:
         secret = Path(str(key[1])).read_bytes().strip()
         for form in (secret, bytes.fromhex(secret.decode())):
-            assert not any(any_has(path, form) for path in (server.data(), held_mount.state, *home.glob("*.log")))
+            assert not any(any_file_contains(path, form) for path in (server.data(), held_mount.state, *home.glob("*.log")))
             assert form not in dumped
     leaks = {
         "store": any(MARKER in data for data in objects.values()),
-        "cache": any_has(home / f"{name}.cache", MARKER),
-        "metadata": any_has(server.data(), MARKER),
+        "cache": any_file_contains(home / f"{name}.cache", MARKER),
+        "metadata": any_file_contains(server.data(), MARKER),
         "dumps": MARKER in dumped,
         "records": in_records,
-        "core": any_has(home / name, MARKER),
-        "logs": any(any_has(path, MARKER) for path in home.glob("*.log")),
+        "core": any_file_contains(home / name, MARKER),
+        "logs": any(any_file_contains(path, MARKER) for path in home.glob("*.log")),
     }
     return {place for place, has_marker in leaks.items() if has_marker}
 
@@ -186,10 +186,10 @@ def test_an_existing_volume_can_be_encrypted_and_its_keys_rotated_while_mounted(
     assert "the volume is encrypted" in refusal()
     server.mount("later", *key, url=url)
     (top / "new").write_bytes(files.setdefault("new", marked(50_000)))
-    assert any_has(store, MARKER)
+    assert any_file_contains(store, MARKER)
     assert MIB < reencrypted_bytes() < 2 * MIB  # the clone still shares its data
     wait_for(lambda: not server.status()["slices_pending_deletion"], "the plain objects to be deleted")
-    assert not any_has(store, MARKER)
+    assert not any_file_contains(store, MARKER)
     server.keelfs("volume", "dump", url, server.home / "later.dump")
     assert MARKER not in unpacked((server.home / "later.dump").read_bytes())
 
@@ -240,7 +240,7 @@ def test_a_cache_group_serves_an_encrypted_volume_without_its_key(server: Cluste
         server.unmount("reader")
     finally:
         member.stop()
-    assert not any_has(cache, MARKER)
+    assert not any_file_contains(cache, MARKER)
 
 
 @pytest.mark.leases

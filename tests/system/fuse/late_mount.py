@@ -17,7 +17,7 @@ LATE = b"written too late"
 
 
 def patch() -> None:
-    vars(volumes).update(IDLE_S=1.0, _LOOK_S=0.1)
+    vars(volumes).update(IDLE_S=1.0, _IDLE_CHECK_S=0.1)
     write_back, stops = RequestSender.write_back, [signal.SIGSTOP]
 
     def stop_first(self: RequestSender, request: pb.Request) -> Any:

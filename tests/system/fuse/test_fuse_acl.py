@@ -104,7 +104,9 @@ def through_pyfuse3(module_home: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("group", [group for group in GROUPS if group != "birth"])  # those cases set a umask
-def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, local: Path, group: str) -> None:
+def test_acls_through_the_pyfuse3_driver_match_a_local_file_system_with_umask_0(
+    through_pyfuse3: Path, local: Path, group: str
+) -> None:
     old_umask = os.umask(0)
     try:
         compare(through_pyfuse3 / group, local, group)

@@ -76,8 +76,9 @@ class Postgres:
         self.run("initdb", "-D", data, "--auth=trust", "--no-sync", "--data-checksums")
 
     def command(self, program: str, *arguments: object) -> list[str]:
-        """Return the command line that runs `program` as the user postgres. setpriv execs the program, so the PID is the
-        program's.
+        """Return the command line that runs `program` as the user postgres.
+
+        setpriv execs the program, so signals to the child's PID reach the program itself.
         """
         as_postgres = ("setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups")
         return [*as_postgres, str(self.bin / program), *map(str, arguments)]

@@ -546,8 +546,9 @@ class WithGrpc(SideBySide):
 
     @rule(owner=st.sampled_from(sorted(USERS)), steps=GRPC_STEPS)
     def grpc_calls_in_a_leased_directory(self, owner: int, steps: list[Any]) -> None:
-        """Make gRPC calls in a new directory. The mount gets a lease on it, so the first call may meet files not yet written
-        back.
+        """Make gRPC calls in a new directory.
+
+        The mount gets a lease on it, so the first call may access files that have not been written back yet.
         """
         for root in (self.local, self.sides.ours):
             with contextlib.suppress(FileNotFoundError):

@@ -23,8 +23,9 @@ pytestmark = pytest.mark.full
 
 
 def describe_tree(top: Path) -> list[tuple[object, ...]]:
-    """Return everything that a clone must preserve, in a fixed order: attributes, xattrs, SHA-256 of contents, and
-    hard links.
+    """Return everything that a clone must preserve, in a fixed order.
+
+    That is the attributes, xattrs, SHA-256 of the contents, and hard links.
     """
     entries: list[tuple[object, ...]] = []
     first_names: dict[int, str] = {}

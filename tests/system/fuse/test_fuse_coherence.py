@@ -1,4 +1,4 @@
-"""Changes of one mount are visible on another within a second, although caches may keep entries for a minute.
+"""Changes made on one mount quickly become visible on another, even if that mount caches entries for minutes.
 
 The kernel and the mount process get such long cache timeouts that only an invalidation from the server can make a change
 visible.
@@ -24,7 +24,7 @@ from tests.kit.waiting import wait_for
 
 #: Far below the kernel's cache timeout, and far above what a loaded machine needs.
 SOON_S = 20.0
-LONG = "600s"
+CACHE_TIMEOUT = "600s"
 
 
 class Pair:
@@ -37,7 +37,7 @@ class Pair:
 @pytest.fixture(scope="module")
 def keeping(cluster: Cluster) -> Iterator[Path]:
     """A mount with very long cache timeouts."""
-    caches = ("--attr-cache", LONG, "--entry-cache", LONG)
+    caches = ("--attr-cache", CACHE_TIMEOUT, "--entry-cache", CACHE_TIMEOUT)
     yield cluster.mount("keeping", *caches)
     cluster.unmount("keeping")
 
@@ -131,7 +131,7 @@ def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: P
     """An open for reading succeeds while the server is frozen."""
     file = here / "f"
     file.write_bytes(b"contents")
-    mount = cluster.mount("trusting", "--attr-cache", LONG, "--entry-cache", LONG, "-o", "noatime")
+    mount = cluster.mount("trusting", "--attr-cache", CACHE_TIMEOUT, "--entry-cache", CACHE_TIMEOUT, "-o", "noatime")
     try:
         there = mount / file.relative_to(cluster.mountpoint)
         assert there.read_bytes() == b"contents"
@@ -152,7 +152,7 @@ def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: P
 @pytest.mark.full
 def test_an_open_sees_every_write_that_another_mount_has_closed(cluster: Cluster, here: Path) -> None:
     """Close-to-open consistency holds without any waiting, even with long kernel cache timeouts."""
-    mount = cluster.mount("strict", "--attr-cache", LONG, "--entry-cache", LONG)
+    mount = cluster.mount("strict", "--attr-cache", CACHE_TIMEOUT, "--entry-cache", CACHE_TIMEOUT)
     try:
         file, there = here / "f", mount / here.relative_to(cluster.mountpoint) / "f"
         for number in range(30):

@@ -116,7 +116,7 @@ def test_fallocate_refuses_unsupported_modes_huge_offsets_and_read_only_files(he
 
 @pytest.mark.parametrize("size", [2**41, 2**50, 2**57])
 def test_fallocate_works_up_to_the_maximum_file_size(here: Path, size: int) -> None:
-    """The capacity that `df` shows is at least the maximum file size."""
+    """Such an allocation fits, because the capacity that `df` shows is at least the maximum file size."""
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)
     middle = size // 2
     fallocate(fd, 0, 0, size)
@@ -311,7 +311,9 @@ def test_appends_of_two_mounts_lose_nothing(cluster: Cluster, here: Path, second
 
 
 @pytest.mark.parametrize("flag", [os.O_SYNC, os.O_DSYNC])
-def test_a_synchronous_write_is_seen_elsewhere_when_it_returns(cluster: Cluster, here: Path, second: Path, flag: int) -> None:
+def test_a_synchronous_write_is_visible_on_another_mount_when_it_returns(
+    cluster: Cluster, here: Path, second: Path, flag: int
+) -> None:
     there = second / here.relative_to(cluster.mountpoint) / "f"
     fd = os.open(here / "f", os.O_CREAT | os.O_WRONLY | flag)
     for n in range(5):

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
 
 @pytest.mark.budget(full_s=20)
-def test_a_read_after_a_change_does_not_stop_at_the_old_end(home: Path, budget: Budget) -> None:
+def test_a_read_sees_the_new_file_size_even_if_watches_are_evicted(home: Path, budget: Budget) -> None:
     """The reader is at its watch limit, so its request for the new size evicts a watch, sometimes the directory's."""
     with Cluster(home) as cluster:
         cluster.server.patch = few_watches.__name__

@@ -23,9 +23,9 @@ from tests.kit.real.inode_flags import (
     FSSETXATTR,
     IMMUTABLE,
     NODUMP,
-    OURS,
     SETFLAGS,
     SYNC,
+    TESTED_FLAGS,
     get_flags,
     set_flags,
 )
@@ -275,7 +275,9 @@ def test_reads_do_not_update_the_access_time_of_a_noatime_file(cluster: Cluster,
         cluster.unmount("second")
 
 
-def test_a_sync_file_is_stored_by_each_write(cluster: Cluster, flagged: Callable[[str, int], Path]) -> None:
+def test_each_write_to_a_file_with_the_sync_flag_is_committed_immediately(
+    cluster: Cluster, flagged: Callable[[str, int], Path]
+) -> None:
     """chattr +S: another mount reads what was written before the file is closed."""
     second = cluster.mount("second")
     try:
@@ -300,7 +302,7 @@ def test_the_owner_may_set_nodump_but_only_root_immutable_or_append(flagged: Cal
     set_flags(file, IMMUTABLE)
     assert refusal_to(User(1000, 1000), lambda: set_flags(file, 0)) == errno.EPERM
     assert refusal_to(User(1000, 1000), lambda: set_flags(file, IMMUTABLE | NODUMP)) == 0
-    assert get_flags(file) & OURS == IMMUTABLE | NODUMP
+    assert get_flags(file) & TESTED_FLAGS == IMMUTABLE | NODUMP
 
 
 def test_flags_affect_already_open_descriptors_as_on_a_local_file_system(

@@ -12,7 +12,7 @@ from tests.kit.examples.blocks import ROOT
 
 
 @pytest.mark.full
-def test_the_guide_skips_control_files_and_keeps_holes(here: Path, tmp_path: Path) -> None:
+def test_the_juicefs_migration_guide_skips_control_files_and_keeps_holes(here: Path, tmp_path: Path) -> None:
     guide = (ROOT / "docs/guides/from-juicefs.md").read_text()
     first, last = (line for line in guide.splitlines() if line.startswith("rsync "))
     script = f"""

@@ -45,7 +45,7 @@ def is_in_call(thread: int) -> bool:
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_a_mount_acknowledges_while_its_own_changes_lock_the_directory(
+def test_a_mount_acknowledges_invalidations_while_its_own_calls_lock_the_directory(
     cluster: Cluster, here: Path, mounts: list[Path], kind: str
 ) -> None:
     """Regression: each mount waited for a second, and then acknowledged although its kernel still had the name cached."""

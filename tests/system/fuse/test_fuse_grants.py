@@ -38,15 +38,15 @@ def shell(script: str, directory: Path) -> None:
 
 def test_a_read_only_grant_mounts_read_only(cluster: Cluster) -> None:
     team = Team(cluster, "readers", "--mode", "read-only")
-    assert "the grant of readers is read-only" in team.said
+    assert "the grant of readers is read-only" in team.token_stderr
     assert team.token.stat().st_mode & 0o777 == 0o600
     token_info = keelfs("token", "show", "--json", env={**os.environ, "KEELFS_TOKEN": team.token.read_text()})
     assert json.loads(token_info.stdout).items() >= {"identity": "readers/token", "issuer": "admin", "expired": False}.items()
     top = team.mount()
     assert os.statvfs(top).f_flag & os.ST_RDONLY
     shell("flock -s old grep old old; ls -la; df .", top)
-    team.was_honest()
-    refused = keelfs("mount", cluster.url, top, "--token-fd", 0, said=team.token.read_text(), check=False)
+    team.unmount_and_check_logs()
+    refused = keelfs("mount", cluster.url, top, "--token-fd", 0, stdin=team.token.read_text(), check=False)
     assert (refused.returncode, "readers has no grant for 'test'" in refused.stderr) == (12, True)
 
 
@@ -62,7 +62,7 @@ def test_a_squash_grant_maps_all_users_to_one_owner(cluster: Cluster) -> None:
     owners = {path.name: (path.stat().st_uid, path.stat().st_gid) for path in (team.whole / "own").iterdir()}
     assert owners == {"a": (1000, 200), "d": (1000, 200), "new": (1000, 100)}
     assert (team.whole / "own/a").stat().st_mode & 0o7777 == 0o755
-    team.was_honest()
+    team.unmount_and_check_logs()
 
 
 @pytest.mark.full
@@ -73,7 +73,7 @@ def test_only_the_users_listed_in_a_grant_can_make_changes(cluster: Cluster) -> 
     assert (team.whole / "e/a").stat().st_uid == 1001
     for act in ((top / "new").mkdir, (top / "e/a").unlink, lambda: os.chown(top / "e/a", 1001, 100)):
         assert errno_of(act) == errno.EACCES
-    team.was_honest()
+    team.unmount_and_check_logs()
 
 
 @pytest.mark.full
@@ -94,7 +94,7 @@ def test_an_append_only_grant_allows_additions_but_no_modifications(cluster: Clu
         file.write(b"buffered")
         assert errno_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == errno_of(lambda: file.truncate(1)) == errno.EPERM
     assert [(team.whole / name).read_text() for name in ("old", "new")] == ["old\n" + "more\n" * 3, "buffered"]
-    team.was_honest()
+    team.unmount_and_check_logs()
 
 
 @pytest.mark.full
@@ -111,7 +111,7 @@ def test_an_append_only_log_accepts_more_flushes_than_the_slice_limit_of_a_chunk
             file.write(line)
             os.fsync(file.fileno())
     assert (team.whole / "old").read_bytes() == b"old\n" + b"".join(lines)
-    team.was_honest()
+    team.unmount_and_check_logs()
 
 
 @pytest.mark.full
@@ -219,7 +219,7 @@ def test_git_and_unlinked_open_files_work_under_a_subdirectory_grant(cluster: Cl
             cluster.server.start()
         name_file(unnamed.fileno(), top / "named")
         assert os.pread(removed.fileno(), 20_000, 0) == (team.whole / "named").read_bytes() == b"x" * 18_000
-    team.was_honest()
+    team.unmount_and_check_logs()
 
 
 @pytest.mark.full

@@ -24,7 +24,7 @@ from keelfs.fuseclient.kernel.protocol import Opcode
 from tests.kit.csi.node_scene import capability, staging
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted
-from tests.kit.real.namespaces import HAS_ID_MAPS, NEW_USER, ROOT, apart, contained, running_pod
+from tests.kit.real.namespaces import HAS_ID_MAPS, NEW_USER, ROOT, contained, in_new_namespaces, running_pod
 from tests.kit.real.users import ALICE, BOB, User, as_user, outcome
 
 pytestmark = pytest.mark.skipif(not HAS_ID_MAPS, reason="FUSE has ID maps since Linux 6.12")
@@ -97,7 +97,7 @@ def test_root_in_a_user_namespace_is_not_treated_as_real_root(pod: int, here: Pa
     os.setxattr(here / "f", "trusted.secret", b"")
     assert os.listxattr(there / "f") == ["trusted.secret"]
     assert contained(pod, there, ROOT, lambda: os.listxattr("f")) == []
-    assert as_user(ALICE, apart(NEW_USER, lambda: os.listxattr(there / "f"))) == []
+    assert as_user(ALICE, in_new_namespaces(NEW_USER, lambda: os.listxattr(there / "f"))) == []
     assert identify(Opcode.IOCTL, Caller(UNKNOWN_ID, UNKNOWN_ID, pod)).uid == UNKNOWN_ID
     assert identify(Opcode.SETATTR, Caller(UNKNOWN_ID, UNKNOWN_ID, 0)).uid == UNKNOWN_ID
     assert as_user(ALICE, lambda: is_lent_root(identify(Opcode.CREATE, Caller(0, 0, os.getpid())))) is False

@@ -401,9 +401,8 @@ def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site:
     assert f"volume {private} is left out" in creation.stderr
     assert site.json("token", "show", token)["attached"] == [shared]
     site.cluster.keelfs("volume", "destroy", site.cluster.url_of(shared), "--force", "--yes")
-    site.cluster.keelfs(
-        "token", "create", site.url, "--cross-junctions", "--out", token, *tls_options
-    )  # a renewal must not fail
+    # Renewing the token must succeed although an attached volume no longer exists.
+    site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *tls_options)
 
 
 @pytest.mark.full

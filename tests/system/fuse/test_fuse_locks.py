@@ -76,22 +76,22 @@ def test_locks_behave_as_on_a_local_file_system(stages: Stages, case: str) -> No
 
 #: The locks to hold, and the conflicting requests. close(2) does not wait for the release of an open file description, so other
 #: mounts may still see its locks for a moment.
-HOLDS: Final = {"record": ("set", "f", "r", 0, 10), "ofd": ("set", "f", "r", 0, 10, "o"), "flock": ("flock", "f", "x")}
-ASKS: Final = {
+HELD_LOCKS: Final = {"record": ("set", "f", "r", 0, 10), "ofd": ("set", "f", "r", 0, 10, "o"), "flock": ("flock", "f", "x")}
+CONFLICTING_REQUESTS: Final = {
     "getlk": ("get", "g", "w", 0, 10),
     "setlk": ("set", "g", "w", 0, 10),
     "ofd-getlk": ("get", "g", "w", 0, 10, "o"),
     "ofd-setlk": ("set", "g", "w", 0, 10, "o"),
     "flock": ("flock", "g", "x"),
 }
-CLOSES: Final = [
-    *((hold, ask, "here") for hold in ("record", "ofd") for ask in ASKS if ask != "flock"),
-    *(("record", ask, "there") for ask in ASKS if ask != "flock"),
+CLOSE_CASES: Final = [
+    *((hold, ask, "here") for hold in ("record", "ofd") for ask in CONFLICTING_REQUESTS if ask != "flock"),
+    *(("record", ask, "there") for ask in CONFLICTING_REQUESTS if ask != "flock"),
     ("flock", "flock", "here"),
 ]
 
 
-@pytest.mark.parametrize(("hold", "ask", "where"), CLOSES)
+@pytest.mark.parametrize(("hold", "ask", "where"), CLOSE_CASES)
 @pytest.mark.rotating(3)
 def test_a_lock_is_free_as_soon_as_close_has_returned(
     here: Path, second: Path, actors: list[Actor], hold: str, ask: str, where: str
@@ -103,9 +103,9 @@ def test_a_lock_is_free_as_soon_as_close_has_returned(
     for _ in range(30):
         holder.do("open", "f", str(here / "f"), os.O_RDONLY)
         other.do("open", "g", str(there / "f"), os.O_RDWR)
-        assert holder.do(*HOLDS[hold]) == "ok"
+        assert holder.do(*HELD_LOCKS[hold]) == "ok"
         holder.do("close", "f")
-        assert other.do(*ASKS[ask]) in ("ok", ["free"])
+        assert other.do(*CONFLICTING_REQUESTS[ask]) in ("ok", ["free"])
         other.do("close", "g")
 
 
@@ -138,7 +138,7 @@ def test_locked_increments_by_eight_processes_on_two_mounts_are_not_lost(
     for number, actor in enumerate(actors):
         assert actor.do("open", "f", str(paths[number % 2]), os.O_RDWR) == "ok"
     for actor in actors:
-        actor.tell("count", "f", rounds, how)
+        actor.send("count", "f", rounds, how)
     assert [actor.answer(120) for actor in actors] == ["ok"] * 8
     assert [int(path.read_bytes()) for path in paths] == [8 * rounds] * 2
 
@@ -150,7 +150,7 @@ def test_locked_appends_by_eight_processes_on_two_mounts_are_not_lost(here: Path
     for number, actor in enumerate(actors):
         assert actor.do("open", "f", str(paths[number % 2]), os.O_RDWR | os.O_APPEND) == "ok"
     for number, actor in enumerate(actors):
-        actor.tell("append", "f", 40, f"actor-{number}")
+        actor.send("append", "f", 40, f"actor-{number}")
     assert [actor.answer(120) for actor in actors] == ["ok"] * 8
     expected = sorted(f"actor-{actor} {number} {'x' * (number % 90)}" for actor in range(8) for number in range(40))
     for path in paths:
@@ -217,10 +217,10 @@ def test_a_mount_with_an_expired_session_loses_its_locks_and_its_writes_are_fenc
     process = cluster.mounts["asleep"]
     os.kill(process.pid, signal.SIGSTOP)
     assert waiter.do("write", "f", "theirs", 0) == 6
-    waiter.tell("set", "f", "w", 0, 0, "w")
+    waiter.send("set", "f", "w", 0, 0, "w")
     assert waiter.answer(30) == "ok"
     os.kill(process.pid, signal.SIGCONT)
-    holder.tell("write", "f", "mine!!", 0)
+    holder.send("write", "f", "mine!!", 0)
     assert holder.answer(30) in ("EIO", 6), "what is written before the mount knows is discarded"
     wait_for(lambda: holder.do("write", "f", "mine!!", 0) == "EIO", "the descriptor to be fenced")
     assert holder.do("set", "f", "w", 0, 0) == "EIO"

@@ -195,9 +195,10 @@ def test_each_call_updates_the_link_counts_of_directories_and_files(here: Path, 
         assert {path: effects[path][1] for path in links} == {path: f"links {count}" for path, count in links.items()}, name
 
 
-def test_a_chown_without_a_new_owner_keeps_the_set_id_bits(here: Path, home: Path) -> None:
-    """In FUSE, this chown looks like the request that the kernel sends before a write. So it is not refused, but
-    does nothing.
+def test_a_no_op_chown_by_another_user_keeps_the_set_id_bits(here: Path, home: Path) -> None:
+    """In FUSE, chown(path, -1, -1) looks like the request that the kernel sends before a write.
+
+    So the mount cannot refuse it as ext4 does, and ignores it instead.
     """
     tree = (Entry("f", "f", 0o6755),)
     case = Case("chown to nobody new", OTHER, tree, {"chown": partial(os.chown, "f", -1, -1)})

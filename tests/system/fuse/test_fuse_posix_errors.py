@@ -259,8 +259,9 @@ def _sticky(mode: int) -> Iterator[tuple[str, Shape, Sequence[str]]]:
 
 
 def cases_of(calls: Iterable[str], label: str, shape: Shape) -> Iterator[Case]:
-    """Yield one case for all calls that change nothing, because they only read or must fail, and one case for each
-    other call.
+    """Yield the cases for `calls` on one shape of path, for each of its actors.
+
+    Calls that change nothing, because they only read or must fail, share one case. Every other call gets its own.
     """
     bound_calls: dict[str, Callable[[], object]] = {name: partial(CALLS[name], shape.path) for name in calls}
     harmless = {name: call for name, call in bound_calls.items() if name in NON_MODIFYING or shape.required_errno}

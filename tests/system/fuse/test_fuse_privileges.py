@@ -20,7 +20,7 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
-from tests.kit.real.namespaces import NEW_USER, apart, forked
+from tests.kit.real.namespaces import NEW_USER, forked, in_new_namespaces
 from tests.kit.real.users import BOB, as_user
 
 pytestmark = pytest.mark.full
@@ -65,7 +65,7 @@ def test_a_user_namespace_grants_no_privilege_to_set_inode_flags(
 ) -> None:
     def refusal(path: Path, flags: int) -> object:
         call = flag_setter(path, flags, number)
-        return as_user(BOB, apart(namespaces, call) if namespaces else call)
+        return as_user(BOB, in_new_namespaces(namespaces, call) if namespaces else call)
 
     for path in (cluster.mountpoint, owned["root's"]):
         assert refusal(path, IMMUTABLE) == "EPERM"
@@ -86,10 +86,12 @@ def test_root_needs_cap_linux_immutable_to_make_a_file_immutable(owned: dict[str
     )
     assert "PermissionError" in refused.stderr
     assert get_flags(path) == 0
-    assert forked(apart(NEW_PID, flag_setter(path, IMMUTABLE, number))) is None  # the mount sees the caller's outer PID
+    assert (
+        forked(in_new_namespaces(NEW_PID, flag_setter(path, IMMUTABLE, number))) is None
+    )  # the mount sees the caller's outer PID
     assert get_flags(path) == IMMUTABLE
     assert forked(flag_setter(path, 0, number)) is None
-    assert forked(apart(NEW_USER, flag_setter(path, IMMUTABLE, number))) == "EPERM"
+    assert forked(in_new_namespaces(NEW_USER, flag_setter(path, IMMUTABLE, number))) == "EPERM"
     assert get_flags(path) == 0
 
 
@@ -108,8 +110,8 @@ def test_a_user_namespace_grants_none_of_roots_other_privileges(owned: dict[str,
         "truncate": lambda: os.truncate(root_file, 0),
     }
     for name, call in calls.items():
-        assert as_user(BOB, apart(NEW_USER, call)) in ("EPERM", "EACCES", "ENODATA", "EINVAL"), name
-    assert as_user(BOB, apart(NEW_USER, lambda: os.listxattr(bob_file))) == []
+        assert as_user(BOB, in_new_namespaces(NEW_USER, call)) in ("EPERM", "EACCES", "ENODATA", "EINVAL"), name
+    assert as_user(BOB, in_new_namespaces(NEW_USER, lambda: os.listxattr(bob_file))) == []
     assert os.listxattr(bob_file) == ["trusted.secret"]
 
 

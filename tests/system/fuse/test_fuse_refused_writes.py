@@ -55,8 +55,9 @@ def test_bytes_that_a_quota_refuses_do_not_stay_in_the_page_cache(path: Path, of
 
 
 def test_a_write_is_cut_short_when_a_quota_counts_a_hard_linked_file_twice(path: Path) -> None:
-    """The file has names in two directories, so only half of the free quota fits. `write` must report that, not
-    only `close`.
+    """The file has names in two directories, so it can use only half of the free quota.
+
+    `write` itself must report this, and not leave it to `close`.
     """
     (path.parent / "below").mkdir()
     os.link(path, path.parent / "below/file")

@@ -1,4 +1,4 @@
-"""Two mounts change one file at the same time, before either has heard of the other's changes."""
+"""Two mounts change one file at the same time, before either is notified of the other's changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from keelfs.core.inode import acl
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
-from tests.kit.real.namespaces import NEW_USER, apart
+from tests.kit.real.namespaces import NEW_USER, in_new_namespaces
 from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.waiting import wait_for
 from tests.system.fuse import logged_names
@@ -250,12 +250,12 @@ def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Pat
 
 
 @pytest.mark.parametrize("flags", [0, NEW_USER], ids=["plain", "own-user-namespace"])
-def test_an_owner_gets_no_setgid_bit_for_a_group_that_another_mount_has_chosen(here: Path, there: Path, flags: int) -> None:
+def test_chmod_drops_setgid_after_another_mount_changed_the_files_group(here: Path, there: Path, flags: int) -> None:
     (here / "f").touch(0o755)
     os.chown(here / "f", 2000, 2000)
     with open(here / "f", "rb") as file:
         os.chown(there / "f", -1, 3000)
-        assert as_user(User(2000, 2000), apart(flags, partial(os.fchmod, file.fileno(), 0o2755))) is None
+        assert as_user(User(2000, 2000), in_new_namespaces(flags, partial(os.fchmod, file.fileno(), 0o2755))) is None
     assert (here / "f").stat().st_mode & 0o7777 == 0o755
 
 

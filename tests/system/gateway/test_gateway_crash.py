@@ -86,7 +86,7 @@ async def test_publish_sends_link_and_rename_together_and_listings_sweep_staged_
             return change(request)
 
         monkeypatch.setattr(client.meta, "change", recording_change)
-        with await tree.unnamed(top) as other, await tree.unnamed(top) as file:
+        with await tree.create_unnamed(top) as other, await tree.create_unnamed(top) as file:
             await other.append(b"not stored yet")
             await tree.publish(file, top, b"k", always)
         assert sent[sent.index("link") + 1] == "rename"

@@ -59,9 +59,8 @@ def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: 
     assert {name: metrics(f"keelfs_gateway_{name}") for name in expected} == expected
     assert metrics("keelfs_gateway_sent_bytes_total") == sum(line["sent_bytes"] for line in lines(log))
     assert metrics("keelfs_gateway_connected_keys")
-    assert [(line["key"], line["complete"]) for line in lines(log)] == [("team", True)] * 2 + [("", True)] * 3 + [
-        ("team", False)
-    ]
+    outcomes = [(line["key"], line["complete"]) for line in lines(log)]
+    assert outcomes == [("team", True)] * 2 + [("", True)] * 3 + [("team", False)]
     first = {"path": f"/{bucket}/a%0Ab", "client": "127.0.0.1", "request_id": put["ResponseMetadata"]["RequestId"]}
     assert first.items() <= lines(log)[0].items()
     assert lines(log)[3]["error"] == "InvalidAccessKeyId"
@@ -102,7 +101,9 @@ def test_no_request_path_can_forge_a_log_line_or_leak_a_secret(path: bytes) -> N
     assert (line.isprintable(), "secret" in line, len(line) < 4000, json.loads(line)["status"]) == (True, False, True, 0)
 
 
-def test_a_log_that_hangs_takes_bounded_memory_and_delays_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hanging_access_log_uses_bounded_memory_and_blocks_no_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hangs, resume = threading.Event(), threading.Event()
     monkeypatch.setattr(AccessLog, "_follow_rotation", lambda _: (hangs.set(), resume.wait(DEADLINE_S)))
     monkeypatch.setattr(access_log, "WAITING_LINES_MAX", 3)

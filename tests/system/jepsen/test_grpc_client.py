@@ -13,7 +13,7 @@ from tests.kit.real.cluster import Cluster
 
 @pytest.mark.full
 def test_a_blocking_client_reconnects_after_all_its_channels_have_failed(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: calls that failed at once left gRPC no time for its handshakes. More channels make that more certain."""
+    """Regression: calls that failed immediately left gRPC no time for its handshakes. Many channels make that more likely."""
     with Cluster(home) as cluster:
         cluster.start()
         with closing(grpc_client.GrpcClient(cluster.plan.admin_addresses * 9, "test")) as client:

@@ -45,7 +45,7 @@ TIMEOUT_S = 120
 class Site:
     cluster: Cluster
     prometheus: Prometheus
-    mirror: str  # its address
+    mirror: str  # the mirror's address
     metrics: dict[str, str]  # the addresses of nodes and mounts
     began_s: float = field(default_factory=time.time)
     checked_s: float = field(default_factory=time.time)  # alerts that fired before belong to an earlier test
@@ -87,14 +87,15 @@ class Site:
         assert process.returncode == 0, f"{heading}:\n{process.stdout}{process.stderr}"
         return process.stdout
 
-    def recovers(self, page: str, node: str = "n1") -> None:
+    def wait_for_recovery(self, page: str, node: str = "n1") -> None:
+        """Wait until the page's check passes and no alert fires, then write a file through each mount."""
         wait_for(lambda: self.follow(page, "Check", node).returncode == 0, "the page's check to pass", TIMEOUT_S)
         wait_for(lambda: not self.prometheus.query('ALERTS{alertstate="firing"}'), "the end", TIMEOUT_S, every_s=0.2)
         for name in MOUNTS:
             write_and_sync(self.cluster.home / name / f"after-{name}", os.urandom(100_000))
 
     def fired(self) -> list[str]:
-        """Every alert that has fired at any moment since the last call."""
+        """Return the names of the alerts that have fired at any moment since the last call."""
         since_s, self.checked_s = self.checked_s, time.time()
         expression = f'count_over_time(ALERTS{{alertstate="firing"}}[{int((self.checked_s - since_s) * 1000)}ms])'
         results = self.prometheus.api("query", query=expression, time=self.checked_s)["result"]
@@ -155,7 +156,7 @@ def site(module_home: Path) -> Iterator[Site]:
 
 @contextlib.contextmanager
 def programs(site: Site) -> Iterator[list[OSError]]:
-    """On each mount a program writes a file and reads the other one's, again and again. Yields their errors."""
+    """Keep writing a file on each mount and reading the other mount's file. Yield the list of errors."""
     errors: list[OSError] = []
     stop = threading.Event()
 
@@ -215,7 +216,7 @@ def test_a_dead_leader_fires_its_alert_and_the_runbook_resolves_it(site: Site) -
         page = site.wait_for_alert("KeelFSQuorumAtRisk")
         assert re.search(rf"\b{leader}\b.* does not answer", site.must_follow(page, "Find the cause"))
         site.must_follow(page, "Start the node by hand", leader)
-        site.recovers(page)
+        site.wait_for_recovery(page)
     assert errors == []
     assert site.fired() == ["KeelFSQuorumAtRisk"]
 
@@ -229,7 +230,7 @@ def test_a_full_disk_fires_its_alert_and_the_runbook_resolves_it(site: Site) -> 
         assert str(ballast) in site.must_follow(page, "Find the cause", leader)
         wait_for(lambda: site.follow(page, "Move the leadership").returncode == 0, "a transfer")
         site.must_follow(page, "Free space", leader, FILE=ballast)
-        site.recovers(page, leader)
+        site.wait_for_recovery(page, leader)
     assert {error.errno for error in errors} <= {errno.ENOSPC}
     assert site.fired() == ["KeelFSDiskFull"]
 
@@ -245,7 +246,7 @@ def test_a_failing_store_fires_its_alert_and_the_runbook_resolves_it(site: Site)
         assert site.cluster.store in site.must_follow(page, "Find the cause")
         site.must_follow(page, "Move the volume to another store", STORE=f"file://{home}/spare")
         site.must_follow(page, "Move the backups too", STORE=f"file://{home}/spare")
-        site.recovers(page)
+        site.wait_for_recovery(page)
     assert site.fired() == ["KeelFSStoreErrors"]
 
 
@@ -260,7 +261,7 @@ def test_a_lost_majority_fires_its_alert_and_the_runbook_resolves_it(site: Site,
     assert "quorum-at-risk.md#start-the-node" in page
     with ThreadPoolExecutor() as pool:
         list(pool.map(partial(site.must_follow, (RUNBOOK / "quorum-at-risk.md").read_text(), "Start the node by hand"), dead))
-    site.recovers(page)
+    site.wait_for_recovery(page)
     assert site.fired() == ["KeelFSNoLeader"]
 
 

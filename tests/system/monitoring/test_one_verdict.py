@@ -15,7 +15,7 @@ from tests.kit.real.prometheus import fetch
 from tests.kit.real.served_dashboard import Visitor, dashboard, options_of, token_of
 from tests.kit.waiting import wait_for
 
-PATHS = [page.path for page in PAGES if not page.below and page.path != "/kubernetes"]
+PATHS = [page.path for page in PAGES if not page.parent and page.path != "/kubernetes"]
 
 
 @pytest.mark.full

@@ -16,7 +16,7 @@ import pytest
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.http import Http
-from keelfs.objects.object_store import ObjectStoreError, once
+from keelfs.objects.object_store import ObjectStoreError, without_retries
 from keelfs.objects.stores import make_store, open_store
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.kernel_caches import sync_file_system
@@ -62,7 +62,7 @@ def test_minio_verifies_a_crc64_and_refuses_damage(emulators: Emulators, monkeyp
 
     with closing(open_store(url)) as store, mock.patch.object(Http, "send", damaging):
         with pytest.raises(ObjectStoreError, match="Mismatch"):
-            once(lambda: store.put("first", [b"data"]))
+            without_retries(lambda: store.put("first", [b"data"]))
         assert list(store.list("")) == []
         methods.clear()
         store.put("second", [DATA])
@@ -169,16 +169,16 @@ def test_a_mirror_copies_the_data_to_another_cloud(emulators: Emulators, home: P
 
 
 @pytest.mark.parametrize(
-    ("name", "wanted", "access"), [("minio", "REDUCED_REDUNDANCY", "presigned"), ("azurite", "Cool", "direct")]
+    ("name", "storage_class", "access"), [("minio", "REDUCED_REDUNDANCY", "presigned"), ("azurite", "Cool", "direct")]
 )
 def test_a_mount_uploads_into_the_class_of_a_policy(
-    home: Path, emulators: Emulators, monkeypatch: pytest.MonkeyPatch, name: str, wanted: str, access: str
+    home: Path, emulators: Emulators, monkeypatch: pytest.MonkeyPatch, name: str, storage_class: str, access: str
 ) -> None:
     with Cluster(home, store=emulators.new_bucket(name, monkeypatch)) as cluster, closing(open_store(cluster.store)) as store:
         cluster.start("--data-access", access, "--trash-days", 1)
-        cluster.keelfs("policy", "set", cluster.url, f"write={wanted}", "--yes")
+        cluster.keelfs("policy", "set", cluster.url, f"write={storage_class}", "--yes")
         (cluster.mount("mnt") / "file").write_bytes(DATA)
-        assert [store.state_of(entry.key).storage_class == wanted for entry in store.list("test/chunks/")] == [
+        assert [store.state_of(entry.key).storage_class == storage_class for entry in store.list("test/chunks/")] == [
             True,
             True,
             False,

@@ -1,4 +1,4 @@
-"""A policy archives files of a real mount, and a user without keys brings them back."""
+"""A policy archives files of a real mount, and a user without credentials recalls them."""
 
 from __future__ import annotations
 

@@ -6,5 +6,5 @@ import pytest
 
 #: moto is too slow for large objects, and lacks expiry and the limits of presigned URLs.
 only_minio = pytest.mark.parametrize("server", [pytest.param("minio", marks=pytest.mark.full)], indirect=True)
-#: MinIO refuses some keys, and requests that were changed on their way.
+#: MinIO refuses some keys, and requests that were modified in transit.
 only_moto = pytest.mark.parametrize("server", ["moto"], indirect=True)

@@ -144,13 +144,13 @@ def test_a_replaced_or_deleted_object_is_an_error_that_names_it(store: VolumeSto
 
 @pytest.mark.full
 @only_moto
-@pytest.mark.parametrize(("header", "why"), [("If-Match", "has been replaced"), ("Range", "did not send bytes")])
+@pytest.mark.parametrize(("header", "message"), [("If-Match", "has been replaced"), ("Range", "did not send bytes")])
 def test_a_server_that_ignores_if_match_or_range_causes_an_error_not_wrong_data(
-    store: VolumeStore, lake: Lake, gate: Gate, header: str, why: str
+    store: VolumeStore, lake: Lake, gate: Gate, header: str, message: str
 ) -> None:
     put_reference(store, lake)
     if header == "If-Match":
         lake.put("open/a", DATA[::-1])
     gate.fault = lambda request: request.headers.__delitem__(header)
-    with pytest.raises(ObjectStoreError, match=why):
+    with pytest.raises(ObjectStoreError, match=message):
         store.get(KEY)

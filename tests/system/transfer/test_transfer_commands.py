@@ -74,7 +74,7 @@ def top(site: Site, lake: Lake) -> Path:
     return site.cluster.mountpoint / lake.name
 
 
-def files(report: dict[str, Any]) -> dict[str, int]:
+def file_counts(report: dict[str, Any]) -> dict[str, int]:
     return {name: value["files"] for name, value in report.items() if isinstance(value, dict) and value["files"]}
 
 
@@ -126,20 +126,20 @@ def test_a_tree_survives_an_export_and_import_round_trip(site: Site, lake: Lake,
         os.utime(path, ns=(0, (number - 1) * 1_234_567_890_123_456_789))
     before = tree(top / "out")
     (top / "out/nothing").mkdir()
-    assert files(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 1}
+    assert file_counts(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 1}
     assert lake.sizes("") == {}
     report = site.run("export", top / "out", lake.url("p"))
     assert reasons(report) == {"an empty directory": 1}
     assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == expected
-    assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 1}
+    assert file_counts(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 1}
 
     back = f"{site.cluster.url}/{top.name}/new/back"
-    assert files(site.run("import", lake.url("p"), back, "--dry-run")) == {"copied": 3}
+    assert file_counts(site.run("import", lake.url("p"), back, "--dry-run")) == {"copied": 3}
     assert not (top / "new").exists()
     assert site.run("import", lake.url("p"), back)["copied"] == {"files": 3, "bytes": len(LARGE) + 5}
     assert tree(top / "new/back") == before
     assert all((top / "new/back" / name).stat().st_mtime_ns == (top / "out" / name).stat().st_mtime_ns for name in expected)
-    assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
+    assert file_counts(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
 
 
 @pytest.mark.full
@@ -166,7 +166,7 @@ def test_import_and_export_replace_nothing_without_overwrite(site: Site, lake: L
     assert (lake.get("p/file"), tree(top)) == (b"object", {"file": b"a file"})
     site.run("import", lake.url("p/file"), top, "--overwrite")  # one object
     assert (tree(top), (top / "file").stat().st_mode & 0o777) == ({"file": b"object"}, 0o600)
-    assert files(site.run("export", top, lake.url("p"))) == {"unchanged": 1}
+    assert file_counts(site.run("export", top, lake.url("p"))) == {"unchanged": 1}
     (top / "file").write_bytes(b"newer file")
     site.run("export", top / "file", lake.url("p"), "--overwrite")  # one file
     assert lake.get("p/file") == b"newer file"
@@ -220,7 +220,7 @@ def test_export_copies_or_reports_every_kind_of_file(site: Site, lake: Lake, top
         KINDS[name](top / name)
     with (top / "preallocated").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, MIB)
-    assert files(site.run("export", top, lake.url("p"), code=3)) == {"copied": 6, "failed": 5}
+    assert file_counts(site.run("export", top, lake.url("p"), code=3)) == {"copied": 6, "failed": 5}
 
 
 @only_moto
@@ -236,11 +236,11 @@ def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake:
     (top / "retyped").symlink_to("d/written")
     keelfs("snapshot", "create", str(top), "v2")
     export = partial(site.run, "export", top / ".snapshots/v2", lake.url("p"), "--since", "v1", "--overwrite")
-    assert files(export("--delete", "--dry-run")) == {"copied": 3, "deleted": 1}
-    assert files(export()) == {"copied": 3}
+    assert file_counts(export("--delete", "--dry-run")) == {"copied": 3, "deleted": 1}
+    assert file_counts(export()) == {"copied": 3}
     assert lake.get("p/d/moved") == b"old"
     url = f"{site.cluster.url}/{top.name}@v2"
-    assert files(site.run("export", url, lake.url("p"), "--since", "v1", "--delete")) == {"unchanged": 3, "deleted": 1}
+    assert file_counts(site.run("export", url, lake.url("p"), "--since", "v1", "--delete")) == {"unchanged": 3, "deleted": 1}
     assert lake.sizes("") == {"p/same": 3, "p/d/written": 2, "p/there": 1, "p/retyped": 2}
 
 
@@ -255,11 +255,11 @@ def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: La
     (snapshot / "onnx/model").symlink_to("../model.safetensors")
     assert site.run("export", snapshot, lake.url("p"))["copied"] == {"files": 2, "bytes": 2 * len(MEDIUM)}
     assert {key: lake.get(key) for key in lake.sizes("")} == {"p/model.safetensors": MEDIUM, "p/onnx/model": MEDIUM}
-    assert files(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
+    assert file_counts(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
 
 
 @only_moto
-def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
+def test_export_reports_each_symlink_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
     (out := top / "tenant/out").mkdir(parents=True)
     (top / "tenant/blobs").mkdir()
     for path in (top / "secret", top / "tenant/blobs/other", out / "file"):
@@ -292,7 +292,7 @@ def test_a_killed_import_leaves_no_partial_file(site: Site, lake: Lake, gate: Ga
     with paused_command(site, gate, partial(is_part, 1), *arguments):
         wait_for((top / "done").exists, "the small file")
     assert tree(top) == {"done": b"done"}
-    assert files(site.run(*arguments)) == {"copied": 1, "unchanged": 1}
+    assert file_counts(site.run(*arguments)) == {"copied": 1, "unchanged": 1}
     assert tree(top) == {"done": b"done", "large": LARGE}
 
 
@@ -316,7 +316,7 @@ def in_parts(site: Site, *arguments: object, parts: tuple[int, ...] = (0, 1, 2))
 
 
 def total(reports: list[Any]) -> Counter[str]:
-    return sum((Counter(files(report)) for report in reports), Counter())
+    return sum((Counter(file_counts(report)) for report in reports), Counter())
 
 
 @pytest.mark.full
@@ -342,8 +342,8 @@ def test_an_import_in_three_parts_equals_a_single_import_even_after_a_kill(
     assert not (top / "three/in/a/large").exists()
     counts = total([*others, *in_parts(site, *arguments, parts=(0,))])
     assert (tree(top / "three"), attributes(top / "three")) == (tree(top / "one"), attributes(top / "one"))
-    assert files(whole) == {"copied": counts["copied"] + counts["unchanged"], "failed": counts["failed"]}
-    assert files(whole) == {"copied": 11, "failed": 2}
+    assert file_counts(whole) == {"copied": counts["copied"] + counts["unchanged"], "failed": counts["failed"]}
+    assert file_counts(whole) == {"copied": 11, "failed": 2}
 
 
 @pytest.mark.full
@@ -366,7 +366,7 @@ def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, t
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
+def test_import_parts_can_create_the_same_directories_concurrently(site: Site, lake: Lake, top: Path) -> None:
     expected = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
     for name, data in expected.items():
         lake.put(f"p/{name}", data)
@@ -379,10 +379,7 @@ def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, la
 def test_an_object_that_is_replaced_during_its_import_creates_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/large", LARGE)
     arguments = ("import", lake.url("p"), top, "--jobs", 1)
-    with paused_command(site, gate, partial(is_part, 1), *arguments) as (
-        child,
-        resume,
-    ):
+    with paused_command(site, gate, partial(is_part, 1), *arguments) as (child, resume):
         lake.put("p/large", LARGE[::-1])
         resume.set()
         assert child.wait() == 3
@@ -424,13 +421,16 @@ def test_a_tenant_imports_below_its_directory_and_within_its_quota(site: Site, l
     for name in "ab":
         lake.put(f"p/{name}", MEDIUM)
     report = site.run("import", lake.url("p"), f"{url}/new", "--token-file", token, "--jobs", 1, code=3)
-    assert (files(report), tree(top / "new")) == ({"copied": 1, "in_place": 1, "failed": 1}, {"0": LARGE[:9000], "a": MEDIUM})
+    assert (file_counts(report), tree(top / "new")) == (
+        {"copied": 1, "in_place": 1, "failed": 1},
+        {"0": LARGE[:9000], "a": MEDIUM},
+    )
     assert "quota" in report["stopped"]
     site.run("import", lake.url("p"), f"{url}-other", "--token-file", token, code=12)
 
 
 @pytest.mark.full
-def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) -> None:
+def test_writes_to_a_volume_never_modify_objects_imported_in_place(site: Site, lake: Lake, gate: Gate) -> None:
     lake.put("p/large", LARGE, mtime="1234.5")
     for name in ("removed", "cut"):
         lake.put(f"p/{name}", MEDIUM)
@@ -441,7 +441,7 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
     with site.volume("kept", "--trash-days", 0) as url:
         top = site.mount(url)  # the running mount must pick up the source that is added next
         site.run("volume", "set", url, "--add-source", lake.url("p"))
-        assert files(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
+        assert file_counts(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
         assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(data) - 1}-{len(data) - 1}" for data in (LARGE, MEDIUM))}
         assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 5
         assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
@@ -494,7 +494,7 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
 def test_an_object_larger_than_a_chunk_is_imported_in_place_or_copied(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
-    assert files(site.run("import", lake.url("p"), top / "in place")) == {"in_place": 1}
+    assert file_counts(site.run("import", lake.url("p"), top / "in place")) == {"in_place": 1}
     assert reasons(site.run("import", lake.url("p"), top / "copy", "--copy")) == {"--copy was given": 1}
     assert tree(top / "in place") == tree(top / "copy") == {"file": data}
 

@@ -32,11 +32,14 @@ class Attack:
         self.calls = 0
         self.errors: Counter[str] = Counter()
 
-    def repeat(self, step: Callable[[int], object], max_calls: int = sys.maxsize, *, least: int = 1) -> int:
-        """Call `step` with 0, 1, ... until it fails, or the time is up after `least` calls. Returns how many succeeded."""
+    def repeat(self, step: Callable[[int], object], max_calls: int = sys.maxsize, *, min_calls: int = 1) -> int:
+        """Call `step` with 0, 1, ... and return the number of successful calls.
+
+        Stop at the first error, after `max_calls` calls, or once the phase's time is up and `min_calls` calls have been made.
+        """
         until_s, count = time.monotonic() + self.phase_s, 0
         try:
-            while count < max_calls and (count < least or time.monotonic() < until_s):
+            while count < max_calls and (count < min_calls or time.monotonic() < until_s):
                 step(count)
                 count += 1
         except OSError as error:
@@ -68,12 +71,12 @@ def links_in_a_deep_tree(attack: Attack) -> None:
 
     grow("f", 0)
     os.mkdir("0")
-    attack.repeat(level, least=DEPTH_MAX + 1)
+    attack.repeat(level, min_calls=DEPTH_MAX + 1)
     attack.repeat(lambda number: grow("f", number))
 
 
 def work_at_the_bottom(attack: Attack) -> None:
-    attack.repeat(lambda number: (os.mkdir(f"{number:x>255}"), os.chdir(f"{number:x>255}")), least=DEPTH_MAX + 1)
+    attack.repeat(lambda number: (os.mkdir(f"{number:x>255}"), os.chdir(f"{number:x>255}")), min_calls=DEPTH_MAX + 1)
     os.chdir("..")
     attack.repeat(lambda number: os.symlink("x", f"{number}"))
     attack.repeat(lambda number: grow("f", number))
@@ -89,7 +92,7 @@ def extended_attributes(attack: Attack) -> None:
     for name, size in (("large", 65536), ("many", 0)):
         grow(name, 0)
         attack.repeat(
-            lambda number, name=name, size=size: os.setxattr(name, f"user.{number}", bytes(size)), least=XATTRS_MAX + 1
+            lambda number, name=name, size=size: os.setxattr(name, f"user.{number}", bytes(size)), min_calls=XATTRS_MAX + 1
         )
     attack.repeat(lambda _: [os.listxattr(name) for name in ("large", "many")], 1000)
 
@@ -97,7 +100,9 @@ def extended_attributes(attack: Attack) -> None:
 def tiny_extents(attack: Attack) -> None:
     per_chunk = EXTENTS_MAX + 1  # this need not be refused, because the mount compacts a full chunk
     with opened("f") as fd, opened("copy") as copy:
-        attack.repeat(lambda number: os.pwrite(fd, b"x", (number // per_chunk << 26) + number % per_chunk * 2), least=per_chunk)
+        attack.repeat(
+            lambda number: os.pwrite(fd, b"x", (number // per_chunk << 26) + number % per_chunk * 2), min_calls=per_chunk
+        )
         attack.repeat(lambda _: os.fsync(fd), 1)
         attack.repeat(lambda _: (os.copy_file_range(fd, copy, 1 << 30, 0, 0), os.ftruncate(copy, 0)))
 
@@ -116,7 +121,7 @@ def long_symbolic_links(attack: Attack) -> None:
 
 def locks(attack: Attack) -> None:
     with opened("f") as fd:
-        attack.repeat(lambda number: fcntl.lockf(fd, fcntl.LOCK_EX, 1, 2 * number), least=HELD_MAX + 1)
+        attack.repeat(lambda number: fcntl.lockf(fd, fcntl.LOCK_EX, 1, 2 * number), min_calls=HELD_MAX + 1)
 
 
 def rotating_checkpoints(attack: Attack) -> None:

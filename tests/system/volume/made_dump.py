@@ -11,7 +11,7 @@ from pathlib import Path
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_pb2 import Batch, Chunk, End, Header, Node, Origin
 
-_THEN_NS = 1_766_000_000 * 10**9
+_BASE_TIME_NS = 1_766_000_000 * 10**9
 _PER_DIRECTORY = 1000
 
 
@@ -38,7 +38,7 @@ def write(path: Path, files: int, store: str) -> None:
 def _nodes(files: int, end: End) -> Iterator[Node]:
     rng = random.Random(files)
     directory = 0
-    times = {"atime_ns": _THEN_NS, "mtime_ns": _THEN_NS, "ctime_ns": _THEN_NS, "btime_ns": _THEN_NS}
+    times = {"atime_ns": _BASE_TIME_NS, "mtime_ns": _BASE_TIME_NS, "ctime_ns": _BASE_TIME_NS, "btime_ns": _BASE_TIME_NS}
     yield Node(mode=0o40755, **times)
     end.nodes, end.directories = 1, 1
     for number in range(files):
@@ -48,7 +48,7 @@ def _nodes(files: int, end: End) -> Iterator[Node]:
             end.nodes, end.directories, end.names = end.nodes + 1, end.directories + 1, end.names + 1
         size = rng.randrange(1, 1 << 20)
         chunk = Chunk(extents=struct.pack(">IIQII", 0, size, number + 1, 0, size))
-        times["mtime_ns"] = _THEN_NS + rng.randrange(10**15)
+        times["mtime_ns"] = _BASE_TIME_NS + rng.randrange(10**15)
         yield Node(
             parent=directory, name=b"file-%08d" % number, mode=0o100644, uid=7, gid=8, size=size, chunks=[chunk], **times
         )

@@ -22,9 +22,9 @@ from tests.kit.waiting import let_pass
 DELAY_S: Final = 0.02
 
 
-def delay_thread(kind: type) -> None:
-    """Delay each message that instances of `kind` write to the kernel from their own threads."""
-    original_init = kind.__init__  # type: ignore[misc]
+def delay_thread(cls: type) -> None:
+    """Delay each message that instances of `cls` write to the kernel from their own threads."""
+    original_init = cls.__init__  # type: ignore[misc]
 
     def slow_init(self: Any, write: Callable[[bytes], Any], *rest: Any) -> None:
         def write_late(message: bytes) -> Any:
@@ -33,13 +33,13 @@ def delay_thread(kind: type) -> None:
 
         original_init(self, write_late, *rest)
 
-    kind.__init__ = slow_init  # type: ignore[misc]
+    cls.__init__ = slow_init  # type: ignore[misc]
 
 
-def delay(kind: type, method: str) -> None:
+def delay(cls: type, method: str) -> None:
     """Patch a method so that each call returns None at once and runs DELAY_S later, in the order of the calls."""
-    run = getattr(kind, method)
-    setattr(kind, method, lambda *arguments: asyncio.get_running_loop().call_later(DELAY_S, run, *arguments) and None)
+    run = getattr(cls, method)
+    setattr(cls, method, lambda *arguments: asyncio.get_running_loop().call_later(DELAY_S, run, *arguments) and None)
 
 
 if __name__ == "__main__":

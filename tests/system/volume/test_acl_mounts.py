@@ -20,7 +20,7 @@ from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.users import ALICE, BOB, CAROL, as_user
 from tests.kit.waiting import wait_for
 
-#: Far below the kernel's minute, far above what a loaded machine needs.
+#: Far shorter than the kernel's cache timeout of 60 s, and far longer than a loaded machine needs.
 SOON_S = 20.0
 LONG_CACHES = ("--attr-cache", "60s", "--entry-cache", "60s")
 ACL_TEXT = "u::rw-,u:4101:r--,g::---,g:4202:rw-,m::rw-,o::---"

@@ -1,4 +1,4 @@
-"""`keelfs compact`, `keelfs gc` and what a mount compacts by itself, with real processes and both kinds of store."""
+"""`keelfs compact`, `keelfs gc` and a mount's automatic compaction, with real processes and both kinds of store."""
 
 from __future__ import annotations
 

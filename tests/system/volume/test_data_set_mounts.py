@@ -134,13 +134,13 @@ def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
         assert pool.submit(lambda: {path.read_bytes() for path in top.iterdir()}).result(20) == {contents}
 
 
-@pytest.mark.parametrize("how", ["squash", "users"])
-def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster, how: str) -> None:
-    team = Team(cluster, how, *(("--users", "1000", "--groups", "1000") if how == "users" else ()))
+@pytest.mark.parametrize("restriction", ["squash", "users"])
+def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster, restriction: str) -> None:
+    team = Team(cluster, restriction, *(("--users", "1000", "--groups", "1000") if restriction == "users" else ()))
     (team.whole / "old").chmod(0o600)
     cluster.keelfs("snapshot", "create", team.whole, "v1")
-    options = ("--squash", "root") if how == "squash" else ()
-    top = cluster.mount(how, "--token-file", team.token, *options, url=f"{team.url}/.snapshots/v1")
+    options = ("--squash", "root") if restriction == "squash" else ()
+    top = cluster.mount(restriction, "--token-file", team.token, *options, url=f"{team.url}/.snapshots/v1")
     assert errno_of(lambda: os.close(os.open(top / "old", os.O_RDONLY))) == errno.EACCES
 
 
@@ -149,12 +149,12 @@ def test_a_revoked_grant_empties_the_caches(cluster: Cluster) -> None:
     cluster.keelfs("snapshot", "create", team.whole, "v1")
     top = cluster.mount("revoked", "--token-file", team.token, url=f"{team.url}/.snapshots/v1")
     with open(top / "old", "rb") as file:
-        acts = (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(file.fileno(), 9, 0))
-        assert [errno_of(act) for act in acts] == [0, 0, 0]
+        accesses = (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(file.fileno(), 9, 0))
+        assert [errno_of(access) for access in accesses] == [0, 0, 0]
         cluster.keelfs("grant", "revoke", team.name, team.url)
-        wait_for(lambda: {errno_of(act) for act in acts} == {errno.EACCES}, "EACCES")
+        wait_for(lambda: {errno_of(access) for access in accesses} == {errno.EACCES}, "EACCES")
         team.grant()
-        wait_for(lambda: not any(map(errno_of, acts)), "access")
+        wait_for(lambda: not any(map(errno_of, accesses)), "access")
     assert (top / "old").read_text() == "old\n"
 
 

@@ -1,7 +1,7 @@
-"""Programs read, map and write while the store's answers are disturbed, credentials rotate and a cache disk hangs. They must
-see no error and no wrong byte, and must keep working.
+"""Programs read, map and write files while the store returns faulty responses, credentials rotate and a cache disk hangs.
 
-A seed repeats the files and the programs' steps, though not the moments of the faults.
+They must see no error and no wrong byte, and must keep making progress. A seed reproduces the files and the programs' steps,
+but not the timing of the faults.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def site(bucket: Bucket, module_home: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def cached(path: Path) -> int:
+def cached_bytes(path: Path) -> int:
     return int(json.loads(keelfs("warmup", "--check", "--json", path, check=False).stdout)["cached_bytes"])
 
 
@@ -65,11 +65,11 @@ def test_a_warmed_model_is_not_evicted_by_a_checkpoint_a_scan_or_another_client(
         monkeypatch.setenv(name, value)
     with api.Volume(site.url, cache_dir=disks, cache_size="1MiB") as volume, volume.open("other", "rb") as file:
         assert file.read() == MODEL[:MIB]
-    assert cached(root / "model") == len(MODEL)
+    assert cached_bytes(root / "model") == len(MODEL)
 
     for disk in disks:
         shutil.rmtree(disk)
-    assert cached(root / "model") == 0
+    assert cached_bytes(root / "model") == 0
     keelfs("warmup", root / "model")
     site.unmount("trainer")
 
@@ -82,7 +82,7 @@ def test_the_cache_shrinks_and_warns_when_its_disk_fills_up(site: Cluster) -> No
         keelfs("warmup", root / "model")
         fill(disk, 2 * MIB)
         wait_for(lambda: free_bytes(disk) >= 5 * MIB, "the cache to shrink")
-        assert cached(root / "model") > 0
+        assert cached_bytes(root / "model") > 0
         fill(disk, MIB)
         wait_for(lambda: not any(disk.glob("blocks/*/*/chunks/*/*/*")), "the cache to give up")
         assert "--cache-free" in keelfs("warmup", root / "other", check=False).stderr
@@ -106,5 +106,5 @@ def test_a_mount_can_start_read_and_unmount_while_its_cache_disk_hangs(site: Clu
         site.unmount("late")
     finally:
         site.mounts["disk"].send_signal(signal.SIGCONT)
-    wait_for(lambda: cached(early / "model") == len(MODEL), "the disk to come back", every_s=1)
+    wait_for(lambda: cached_bytes(early / "model") == len(MODEL), "the disk to come back", every_s=1)
     site.unmount("early")

@@ -86,7 +86,7 @@ def test_retained_backups_keep_their_data_despite_deletes_compaction_and_gc(home
             keelfs("compact", lost.url)
             keelfs("backup", "run", lost.url)
         tree_at_last_backup = describe_tree(root)
-        oldest, deleted, *later = [one["name"] for one in backups(store)]
+        oldest, deleted, *later = [backup["name"] for backup in backups(store)]
         keelfs("backup", "delete", lost.url, deleted, "--yes")
         listing = keelfs("snapshot", "list", root).stdout
         assert [f"backup-{name}" in listing for name in (deleted, oldest, *later)] == [False, *[True] * (1 + len(later))]
@@ -209,8 +209,8 @@ def test_an_interrupted_load_cannot_be_mounted_and_can_be_resumed(home: Path) ->
         client = client_for(server_admin_addresses(cluster.address, ""))
 
         def frames(cut: int):
-            with dump_file.opened(str(file)) as source:
-                for number, frame in enumerate(dump_file.checked(source, str(file))):
+            with dump_file.open_dump(str(file)) as source:
+                for number, frame in enumerate(dump_file.verified_frames(source, str(file))):
                     if number == cut:
                         raise CableCut
                     yield frame
@@ -242,17 +242,17 @@ def test_destroying_a_half_loaded_volume_keeps_the_objects_it_would_have_adopted
         cluster.server.start()
         with (
             closing(client_for(server_admin_addresses(cluster.address, ""))) as client,
-            dump_file.opened(str(file)) as source,
+            dump_file.open_dump(str(file)) as source,
             pytest.raises(ClientError, match="no end"),
         ):
-            load(client, islice(dump_file.checked(source, str(file)), 1), VOLUME, "", adopt=True)
+            load(client, islice(dump_file.verified_frames(source, str(file)), 1), VOLUME, "", adopt=True)
         keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         keelfs("volume", "destroy", cluster.url, "--yes", "--force")
         assert object_path.exists()
 
 
 def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
-    """This checks only the batching. bench/large_trees.py measures the time and the memory for a million files."""
+    """This checks only correctness. bench/large_trees.py measures the time and the memory for a million files."""
     files, file = 20_000, home / "dump"
     store = f"file://{home}/objects"
     made_dump.write(file, files, store)
@@ -263,8 +263,8 @@ def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
         keelfs("volume", "dump", cluster.url, home / "again")
         summary = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
         assert summary["files"] == files
-        with dump_file.opened(str(home / "again")) as source:
-            frames = dump_file.checked(source, "again")
+        with dump_file.open_dump(str(home / "again")) as source:
+            frames = dump_file.verified_frames(source, "again")
             sizes = [len(Batch.FromString(frame.message).nodes) for frame in frames if frame.kind == dump_frames.BATCH]
         assert len(sizes) > files // BATCH_NODES > 1
         assert max(sizes) <= BATCH_NODES  # this bounds the memory

@@ -34,7 +34,7 @@ def filled_cluster(home: Path, directories: int, files_each: int, *options: str,
         yield cluster
 
 
-def own_bytes(pid: int) -> int:
+def anonymous_memory_bytes(pid: int) -> int:
     return processes.memory_bytes(pid)[1]
 
 
@@ -66,8 +66,8 @@ def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, 
                 if reads:
                     with open(entry, "rb", buffering=0) as file:
                         assert file.read() == CONTENTS[number % 10]
-            memory_samples["mount"].append(own_bytes(cluster.mounts["mnt"].pid))
-            memory_samples["server"].append(own_bytes(cluster.server.pid))
+            memory_samples["mount"].append(anonymous_memory_bytes(cluster.mounts["mnt"].pid))
+            memory_samples["server"].append(anonymous_memory_bytes(cluster.server.pid))
         assert cluster.status()["directories_leased"] == 0
         for process, sizes in memory_samples.items():
             print(f"{process}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
@@ -80,7 +80,7 @@ def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> Non
     metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
     with filled_cluster(home, 1, entries, "--metrics", metrics) as cluster:
         holder_dir, other_dir = (cluster.mount(name) / "d0000000" for name in ("one", "two"))
-        before_bytes = own_bytes(cluster.mounts["one"].pid)
+        before_bytes = anonymous_memory_bytes(cluster.mounts["one"].pid)
 
         def requests() -> int:
             return int(sum(scrape_at(metrics).values("keelfs_leader_request_duration_seconds_count")))
@@ -102,7 +102,7 @@ def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> Non
         for number in range(1000):
             (holder_dir / f"f{number:07}").unlink()
         assert cluster.holder(holder_dir)
-        growth_bytes = own_bytes(cluster.mounts["one"].pid) - before_bytes
+        growth_bytes = anonymous_memory_bytes(cluster.mounts["one"].pid) - before_bytes
         print(
             f"{initial_requests} requests for the first {initial_files} files, {later_requests} for the next 2000; "
             f"{growth_bytes // MIB} MiB more"

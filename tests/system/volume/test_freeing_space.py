@@ -56,9 +56,9 @@ def test_space_can_be_freed_when_the_store_is_full(home: Path, has_backups: bool
         cluster.mount("mnt")
         assert refused(lambda: write_and_sync(top / "new", os.urandom(MIB))) == errno.ENOSPC
         (top / "old").unlink()
-        collected = cluster.keelfs("gc", cluster.url, "--delete", check=False)
-        assert collected.returncode == ExitCode.PARTIAL
-        assert "12 MiB are in the trash" in collected.stderr
+        gc = cluster.keelfs("gc", cluster.url, "--delete", check=False)
+        assert gc.returncode == ExitCode.PARTIAL
+        assert "12 MiB are in the trash" in gc.stderr
         empty_trash(top)
         cluster.keelfs("snapshot", "delete", top, "before")
         [backup] = re.findall(r"backup-\w+", cluster.keelfs("snapshot", "list", top).stdout)
@@ -154,11 +154,11 @@ def test_forgetting_an_offline_mirror_releases_held_deletions(home: Path) -> Non
             mirror.server.stop()
             (top / "old").unlink()
             wait_for(lambda: client.status().deletions_held, "the deletion to be overdue")
-        collected = cluster.keelfs("gc", cluster.url, "--delete", check=False)
-        assert collected.returncode == ExitCode.PARTIAL
+        gc = cluster.keelfs("gc", cluster.url, "--delete", check=False)
+        assert gc.returncode == ExitCode.PARTIAL
         status = cluster.keelfs("status", "--check", cluster.address)
         assert "2 MiB of deleted data stay in the store for the mirror" in status.stdout + status.stderr
-        [name] = re.findall(r"keelfs mirror forget (\w+)", collected.stderr)
+        [name] = re.findall(r"keelfs mirror forget (\w+)", gc.stderr)
         cluster.keelfs("mirror", "forget", name, cluster.address)
         wait_for(lambda: not cluster.objects("*_*"), "the objects to be deleted")
         cluster.keelfs("gc", cluster.url, "--delete")

@@ -102,7 +102,7 @@ def run_crash_rounds(
         with Janitor(cluster) as janitor, outages or nullcontext():
             end_s = time.monotonic() + budget.seconds
             while rounds.kills < 2 or time.monotonic() < end_s or not (janitor.copied_bytes and janitor.successes["gc"]):
-                rounds.life()
+                rounds.run_round()
                 assert janitor.errors == []
         assert janitor.errors == []
         _settle(cluster)

@@ -1,4 +1,4 @@
-"""A hostile tenant on an ordinary mount, beside an innocent one, on three nodes. The attacks grow with the budget."""
+"""A hostile tenant on an ordinary mount shares three nodes with an innocent tenant. The attacks grow with the time budget."""
 
 from __future__ import annotations
 

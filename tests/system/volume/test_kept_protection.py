@@ -102,7 +102,7 @@ class Scene:
         finally:
             files.disconnect()
 
-    def plant(self) -> None:
+    def create_tree(self) -> None:
         (self.top / "guarded/open").mkdir(parents=True)
         for name in ("guarded/file", "guarded/open/file", "secret"):
             (self.top / name).write_text("old")
@@ -316,7 +316,7 @@ PLACES = {
 
 
 def new_scene(site: Site, who: str = "root") -> Scene:
-    (scene := Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}")).plant()
+    (scene := Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}")).create_tree()
     return scene
 
 

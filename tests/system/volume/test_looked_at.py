@@ -41,7 +41,7 @@ class Tree:
         self.contents: dict[str, bytes | None] = {"": None}
         self.name_count = 0
         self.observer = mounts[0]  # the mount on which the next change is checked
-        self.reader: int | None = None  # the observer's descriptor of the changing file, read before the change
+        self.reader: int | None = None  # the observer's descriptor, through which it read the file before the change
         self.open_files = contextlib.ExitStack()  # closed after each check
 
     def at(self, mount: Path, path: str) -> Path:

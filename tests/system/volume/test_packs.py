@@ -81,10 +81,10 @@ def test_small_files_share_few_objects_and_compaction_frees_their_space(home: Pa
         began_s = time.monotonic()
         for name, data in contents.items():
             (folder / name).write_bytes(data)
-        closed_by_time = (time.monotonic() - began_s) / OPEN_S
+        packs_closed_by_timeout = (time.monotonic() - began_s) / OPEN_S
         subprocess.run(["sync", cluster.mountpoint], check=True)
         packs = cluster.objects(BLOCKS)
-        assert len(packs) <= 5 + closed_by_time
+        assert len(packs) <= 5 + packs_closed_by_timeout
         assert answer(cluster, "compact", cluster.url)["compacted"] == 0
         for name in [name for name in contents if int(name) % 10 != 5]:
             (folder / name).unlink()

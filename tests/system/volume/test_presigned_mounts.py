@@ -71,7 +71,7 @@ def test_running_mounts_switch_to_presigned_urls_and_new_mounts_need_no_keys(hom
         assert not any("X-Amz-Signature" in cluster.log(name) for name in ("mnt", "new", "n1"))
 
 
-def test_presigned_mounts_work_after_a_store_move_a_load_and_a_claim(home: Path, s3: StrictS3) -> None:
+def test_presigned_mounts_work_after_a_store_move_a_volume_load_and_a_volume_claim(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS

@@ -112,7 +112,7 @@ def fill_to_limit(
             )
 
 
-def test_sixteen_writers_fill_a_directory_to_its_limit(pair: Cluster) -> None:
+def test_concurrent_writers_fill_a_directory_quota_exactly(pair: Cluster) -> None:
     with contextlib.closing(client_for(server_admin_addresses(pair.url, ""))) as client:
         fill_to_limit(client, VOLUME, [pair.home / "a", pair.home / "b"], 32 * MIB)
 
@@ -191,7 +191,7 @@ def test_leaseholders_fill_a_user_quota_exactly_across_a_failover(home: Path) ->
             wait_for(lambda: client.quota(account).bytes_used > 100 * MIB, "the writers")
             cluster.kill(leader)
             written |= {name: writer.result() for name, writer in writers.items()}
-            # Use up the other mount's reservation.
+            # Use up the quota that the other mount had reserved.
             written["rest"] = as_user(ALICE, partial(add_files, tops[0] / "rest", None))
             for name, count in written.items():
                 for top, number in itertools.product(tops, range(count)):

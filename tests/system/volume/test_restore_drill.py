@@ -43,9 +43,7 @@ def trash_entries(drill: Drill, target: object) -> list[tuple[Any, ...]]:
 
 
 def limits(drill: Drill, target: object) -> list[dict[str, Any]]:
-    """Return the quotas and their usage, without the volume name and the inode numbers of directories, so that copies can be
-    compared.
-    """
+    """Return the quotas and their usage. Volume names and directory inode numbers are blanked, as they differ in a copy."""
     quotas = [quota | {"volume": ""} for quota in drill.json("quota", "list", target)]
     return [quota | {"number": 0} if quota["kind"] == "directory" else quota for quota in quotas]
 

@@ -51,7 +51,7 @@ def test_format_creates_a_missing_bucket(moto: int, home: Path) -> None:
         (cluster.mount("mnt") / "f").write_bytes(b"x" * 100_000)
 
 
-def test_up_uses_the_given_store_and_refuses_to_change_it(moto: int, home: Path) -> None:
+def test_keelfs_up_uses_the_given_store_and_refuses_to_change_it(moto: int, home: Path) -> None:
     url = f"s3://up-{uuid.uuid4().hex[:12]}?endpoint=http://127.0.0.1:{moto}"
     env = os.environ | CREDENTIALS
     keelfs("up", "-d", home / "dir", home / "mnt", "--store", url, env=env)

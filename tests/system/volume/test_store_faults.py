@@ -46,8 +46,9 @@ def store(request: pytest.FixtureRequest, home: Path) -> Iterator[Store]:
 
 
 def read_errno(path: Path, expected: bytes, offset: int) -> int:
-    """Read at `offset`, and return 0 or the errno of a failed read. All bytes read must match `expected`, even
-    before an error.
+    """Read `len(expected)` bytes at `offset`, and return 0 or the errno of the failed read.
+
+    All bytes that are read must match `expected`, including those before an error.
     """
     fd = os.open(path, os.O_RDONLY)
     bytes_read = 0

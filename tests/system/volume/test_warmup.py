@@ -65,7 +65,7 @@ def r(site: Cluster) -> Path:
 
 
 def warmup(*words: object, code: int = 0, said: str = "") -> dict[str, Any]:
-    process = keelfs("warmup", *words, "--json", check=False, said=said)
+    process = keelfs("warmup", *words, "--json", check=False, stdin=said)
     assert process.returncode == code, process.stdout + process.stderr
     report: dict[str, Any] = json.loads(process.stdout)
     return report
@@ -146,7 +146,7 @@ def test_warmup_explains_usage_errors(site: Cluster, r: Path) -> None:
         assert (process.returncode, text in process.stderr) == (2, True), process.stderr
 
 
-def test_a_check_that_finds_no_files_fails(tmp_path: Path) -> None:
+def test_warmup_check_fails_if_it_finds_no_files(tmp_path: Path) -> None:
     (tmp_path / "list").touch()
     assert "no files" in warmup("--check", "--files-from", tmp_path / "list", code=3)["stopped"]
 
@@ -209,7 +209,7 @@ def test_a_cache_group_stores_each_block_once(site: Cluster) -> None:
     warmup(first / "pinned", "--check")
 
 
-def test_parts_split_a_large_file_only_in_a_group_warm_up() -> None:
+def test_the_part_option_splits_a_large_file_only_in_a_group_warm_up() -> None:
     large = warming.WarmupFile("large", 64 * PIECE_BYTES, False, (1, 100))
     files = [large, *(warming.WarmupFile(str(ino), 10, False, (1, ino)) for ino in range(20))]
 
@@ -219,12 +219,12 @@ def test_parts_split_a_large_file_only_in_a_group_warm_up() -> None:
         ]
 
     for by_piece, sharers in ((True, 3), (False, 1)):
-        parts = [pieces(warming.divided(files, Part(index, 3), by_piece=by_piece)) for index in range(3)]
+        parts = [pieces(warming.files_of_part(files, Part(index, 3), by_piece=by_piece)) for index in range(3)]
         assert sorted(piece for part in parts for piece in part) == sorted(pieces(files))
         assert sum("large" in dict(part) for part in parts) == sharers
 
 
-def test_parts_on_different_mounts_together_warm_all_imported_files(site: Cluster, moto: int) -> None:
+def test_warm_up_parts_on_different_mounts_together_cover_all_imported_files(site: Cluster, moto: int) -> None:
     with closing(Lake(moto)) as lake:
         sizes = {"large": 17 * MIB} | {f"packed/{number}": 10_000 + number for number in range(9)}
         for name, size in sizes.items():

@@ -78,7 +78,7 @@ class Ages:
             self._notes[ino], self._pins[ino] = Notes(), os.open(path, os.O_PATH | os.O_NOFOLLOW)
         return self._notes[ino]
 
-    def happened(self, event: str, *volumes: str) -> None:
+    def record_event(self, event: str, *volumes: str) -> None:
         self.events |= {(volume, event): time.time_ns() for volume in volumes}
 
     def ctime_ns(self, path: Path) -> int:
@@ -102,7 +102,8 @@ class Ages:
         return time.time_ns() + self.eras[-1].skipped_ns
 
     def age_s(self, era: int) -> int:
-        """Return an age that all changes before `era` have reached, and no later change has. The era must have begun with a
-        skip.
+        """Return an age that all changes before `era` have reached, and no later change has.
+
+        The era must have begun with a skip.
         """
         return (self.now_ns() - self.eras[era].start_ns - self.eras[era].skipped_ns + SKIP_NS // 2) // 10**9

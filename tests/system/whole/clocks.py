@@ -28,7 +28,7 @@ class ServerClocks:
         self.env = {INHERITED_PATCH: __name__, _FILE: str(path)}
 
     def set(self, skipped_ns: int, wrong_ns: int) -> None:
-        """Put both clocks `skipped_ns` ahead of the machine's, and the time of day another `wrong_ns`."""
+        """Put both clocks `skipped_ns` ahead of the machine's, and shift the time of day by a further `wrong_ns`."""
         self._offsets[_SKIPPED], self._offsets[_WRONG] = skipped_ns, wrong_ns
 
 

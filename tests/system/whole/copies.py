@@ -12,7 +12,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from keelfs.core.inode.protection import Permissions, barriers_left
+from keelfs.core.inode.protection import Permissions, lost_barriers
 from tests.kit.acl_text import ACCESS, to_text
 from tests.system.whole.model import Place
 from tests.system.whole.step import ROOT, Step
@@ -24,8 +24,8 @@ def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
     model, real = step.model.top / target, _permissions(step.top / target)
     if model.is_symlink():
         return
-    entered = [_permissions(step.model.top / directory) for directory in target.parents[:-1]]
-    allowed = {_permissions(model).copied_by(ROOT, barriers) for barriers in _barriers(tree, source, entered)}
+    target_ancestors = [_permissions(step.model.top / directory) for directory in target.parents[:-1]]
+    allowed = {_permissions(model).copied_by(ROOT, barriers) for barriers in _barriers(tree, source, target_ancestors)}
     assert real in allowed, f"{target} has {real}, not one of {allowed}"
     _require_no_gain(target, real, _permissions(model))
     os.chown(model, real.uid, real.gid)
@@ -44,7 +44,7 @@ def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> N
             assert entry in (before, before[:-3] + "---"), target
 
 
-def _barriers(tree: Tree, source: str, entered: list[Permissions]) -> Iterator[list[Permissions]]:
+def _barriers(tree: Tree, source: str, target_ancestors: list[Permissions]) -> Iterator[list[Permissions]]:
     """Yield each possible list of barriers: the directories that protect the source but not the copy.
 
     There can be several, because the model knows neither which hard link of a file counts, nor whether two directories with
@@ -53,14 +53,17 @@ def _barriers(tree: Tree, source: str, entered: list[Permissions]) -> Iterator[l
     for name, entry in tree.items():
         if name == source or (entry.links > 1 and entry.first_name == tree[source].first_name):
             directories = [tree[str(directory)] for directory in Place(name).parents]
-            left = [Permissions(*ancestor.owner, ancestor.mode, ancestor.xattrs.get(ACCESS, b"")) for ancestor in directories]
-            equal = set(left) & set(entered)
+            source_ancestors = [
+                Permissions(*ancestor.owner, ancestor.mode, ancestor.xattrs.get(ACCESS, b"")) for ancestor in directories
+            ]
+            equal = set(source_ancestors) & set(target_ancestors)
             for count in range(len(equal) + 1):
                 for same in itertools.combinations(equal, count):
-                    only_left, only_entered = (
-                        [ancestor for ancestor in ancestors if ancestor not in same] for ancestors in (left, entered)
+                    only_source, only_target = (
+                        [ancestor for ancestor in ancestors if ancestor not in same]
+                        for ancestors in (source_ancestors, target_ancestors)
                     )
-                    yield barriers_left(only_left, only_entered, ROOT)
+                    yield lost_barriers(only_source, only_target, ROOT)
 
 
 def _permissions(path: Path) -> Permissions:

@@ -43,7 +43,7 @@ class Conditions:
             *(f"{key}={value}" for key, value in numbers.items() if value is not None),
         ]
 
-    def select(self, path: Path) -> bool:
+    def matches(self, path: Path) -> bool:
         """Return whether a file meets all conditions other than the age."""
         info = path.lstat()
         return (
@@ -98,8 +98,9 @@ def eras_of(model: Model, file: Place) -> list[int]:
 
 
 def verdicts(model: Model, policies: Sequence[Policy]) -> dict[Place, str]:
-    """Return a verdict for each entry below `policies`, which are listed outermost first. A directory comes after
-    its entries.
+    """Return a verdict for each entry below `policies`, which are listed outermost first.
+
+    In the result, a directory comes after its entries.
     """
     by_place: dict[Place, str] = {}
     for policy in policies:
@@ -116,7 +117,7 @@ def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterat
             verdict = "among the newest"
         elif checkpoint:
             verdict = _obstacle_in(model, checkpoint, open_inodes) or SUPERSEDED
-        elif policy.aged and not is_real_directory(model.top / place) and policy.aged.select(model.top / place):
+        elif policy.aged and not is_real_directory(model.top / place) and policy.aged.matches(model.top / place):
             verdict = _by_age(model, place, policy.aged)
         else:
             verdict = "not selected"

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from keelfs.admin.backup.replay import ArchiveReplay
-from keelfs.admin.backup.source import in_store
-from keelfs.admin.backup.volume_restore import KeptByBackup
+from keelfs.admin.backup.source import open_store_archive
+from keelfs.admin.backup.volume_restore import BackupView
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
 from keelfs.base.forked import silent
 from keelfs.core import reads
@@ -40,7 +40,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 from tests.system.whole.model import Model
 
 
-class _Followed(NamedTuple):
+class _LatestState(NamedTuple):
     """The latest state of a Raft group."""
 
     base: Base
@@ -59,8 +59,8 @@ class ListedBackups:
         self._stack = ExitStack()
         self._bucket = self._stack.enter_context(closing(open_store(bucket))) if bucket else None
         self._lock = threading.Lock()
-        self.archive: Archive = self._stack.enter_context(in_store(f"file://{store}", "", None)).archive
-        self._latest: dict[int, _Followed] = {}
+        self.archive: Archive = self._stack.enter_context(open_store_archive(f"file://{store}", "", None)).archive
+        self._latest: dict[int, _LatestState] = {}
         self._needs: dict[tuple[Earlier, Base | None], set[str]] = {}
 
     def close(self) -> None:
@@ -104,7 +104,7 @@ class ListedBackups:
             if followed is not None:
                 self._latest.pop(group).replay.store.close()
             (directory := self._scratch / str(group)).mkdir(parents=True, exist_ok=True)
-            followed = self._latest[group] = _Followed(
+            followed = self._latest[group] = _LatestState(
                 base, ArchiveReplay(self.archive, RecoveryTarget(group), directory, silent), set()
             )
             followed.replay.install(ArchiveListing(self.archive.store.url, [base]))
@@ -140,7 +140,7 @@ class ListedBackups:
                 for candidate in reads.volumes(replay.store)
                 if candidate.is_live and _settings(candidate).uuid == backup.uuid
             ]
-            txn = KeptByBackup(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
+            txn = BackupView(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
             return {*self._metadata(base, backup.at), *_objects_of_tree(txn, volume)}
 
     def _metadata(self, base: Base, index: int) -> Iterator[str]:

@@ -48,7 +48,7 @@ class Round(NamedTuple):
 
 VERBS: Final[list[Verb]] = []
 
-_CHANGE_OF_MOUNT: Final = 0.15  # rare enough that a mount keeps its leases for a while
+_MOUNT_SWITCH_PROBABILITY: Final = 0.15  # rare enough that a mount keeps its leases for a while
 _FILE_STEPS_BESIDE: Final = 16
 _TURNS: Final = 10
 
@@ -79,7 +79,7 @@ def at_random(seed: int) -> Iterator[Round]:
     """Yield random rounds forever."""
     rng, mount = Random(seed), MOUNTS[0]
     while True:
-        if rng.random() < _CHANGE_OF_MOUNT:
+        if rng.random() < _MOUNT_SWITCH_PROBABILITY:
             mount = rng.choice(MOUNTS)
         [first] = _draw(seed, rng, 1, *Kind)
         files = _draw(seed, rng, _FILE_STEPS_BESIDE, Kind.FILES)

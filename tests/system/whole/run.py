@@ -85,16 +85,16 @@ class Run:
         may_interrupt = not kinds.isdisjoint({Kind.UPKEEP, Kind.FAULT})
         lanes = [[(next(self._numbers), verb) for verb in lane] for lane in round_.lanes]
 
-        def at_once(*tasks: tuple[object, ...]) -> None:
+        def run_concurrently(*tasks: tuple[object, ...]) -> None:
             done, running = wait([pool.submit(*task) for task in tasks], _ROUND_S, FIRST_EXCEPTION)
             for future in done:
                 future.result()
             assert not running, f"a step hangs for {_ROUND_S} s"
 
-        at_once((world.sync if may_interrupt else world.publish, idle))
-        at_once(*((self._play_lane, round_, lane) for lane in lanes))
+        run_concurrently((world.sync if may_interrupt else world.publish, idle))
+        run_concurrently(*((self._play_lane, round_, lane) for lane in lanes))
         if may_interrupt:
-            at_once((world.sync, MOUNTS))
+            run_concurrently((world.sync, MOUNTS))
 
     def _play_lane(self, round_: Round, lane: list[tuple[int, Verb]]) -> None:
         for number, verb in lane:

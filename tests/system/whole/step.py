@@ -29,7 +29,7 @@ SIZES: Final = (100, 4096, 60_000, 600_000, 1_500_000)
 _SIZE_WEIGHTS: Final = (6, 6, 6, 3, 1)
 _ENTRIES_MAX: Final = 60  # an area with more gets no new names, so that comparisons stay quick
 _DEPTH_MAX: Final = 5
-_FILES_IN_USE: Final = 0.3
+_OPEN_FILE_PROBABILITY: Final = 0.3
 _LIBC: Final = ctypes.CDLL(None)
 
 
@@ -70,7 +70,7 @@ class Step:
         """Pick a regular file, often one that a mount has open, because conflicts need two uses of the same file."""
         files = self.model.below(_areas(near), is_file)
         in_use = [file.place for file in self.model.open_files if file.place in files]
-        return self.pick(in_use if in_use and self.rng.random() < _FILES_IN_USE else files)
+        return self.pick(in_use if in_use and self.rng.random() < _OPEN_FILE_PROBABILITY else files)
 
     def directory(self) -> Place:
         return self.pick(self.model.below(AREAS, is_directory))
@@ -110,7 +110,7 @@ class Step:
 
         Arguments that are a Place become paths. Returns whether the call has succeeded."""
         user = self.pick([ROOT, ROOT, USER]) if user is None else user
-        self.log(f"{act.__name__}({', '.join(map(_shown, arguments))}) as {user}")
+        self.log(f"{act.__name__}({', '.join(map(_format_argument, arguments))}) as {user}")
 
         def outcome(call: Callable[..., object]) -> tuple[str, object]:
             try:
@@ -124,15 +124,15 @@ class Step:
         assert result == expected_result, f"the result {difference(result, expected_result)}"
         return status == "success"
 
-    def command(self, *words: object, done: str | None = None, is_told: bool = True, asks_mount: bool = False) -> str:
+    def command(self, *words: object, done: str | None = None, is_logged: bool = True, asks_mount: bool = False) -> str:
         """Run `keelfs`, and return its output. The command may only fail during a fault, and is then retried.
 
         - `done` is the error text by which a retry shows that an earlier attempt has taken effect.
-        - `is_told` must be false if the arguments differ between runs, to keep them out of the list of steps.
+        - `is_logged` must be false if the arguments differ between runs, to keep them out of the list of steps.
         - `asks_mount` runs the command without credentials, through the mount. The mount would refuse paths with submounts, so
           they are rewritten to a bind mount that has none.
         """
-        if is_told:
+        if is_logged:
             self.log(" ".join(["keelfs", *map(str, words)]) + " through the mount" * asks_mount)
         run = partial(keelfs_as, User(0, 0)) if asks_mount else self.world.cluster.keelfs
         if asks_mount:
@@ -185,5 +185,5 @@ def _areas(near: Place | None) -> list[Place]:
     return [area for area in AREAS if near is None or volume_of(area) == volume_of(near)]
 
 
-def _shown(argument: object) -> str:
+def _format_argument(argument: object) -> str:
     return f"{len(argument)} bytes" if isinstance(argument, bytes) else str(argument)

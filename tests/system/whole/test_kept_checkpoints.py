@@ -1,6 +1,4 @@
-"""The model of keep=N assumes that the numbers in the names give the order of the last changes. The verbs must
-preserve that.
-"""
+"""The model of keep=N assumes that checkpoint numbers give the order of the last changes. The verbs must preserve that."""
 
 from __future__ import annotations
 

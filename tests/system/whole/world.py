@@ -48,7 +48,7 @@ GROUPS: Final = (1, 2)
 RECOVERY_S: Final = 180.0
 
 _RIGHT_TO_CACHE: Final = re.compile(r"has (lost|regained) the right to cache.* process=(\d+) root=(\d+)")
-_COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
+_ERROR_LINE: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
 #: Longer than any pause, but still short, because a new leader removes nothing until the session of a killed mount has expired.
 _SESSION_TTL: Final = ("--session-ttl", "30s")
@@ -210,7 +210,7 @@ class World:
 
         def healthy() -> tuple[ClusterView, ...]:
             with contextlib.suppress(ClientError):
-                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                views = cluster_view.query_all_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
                 if len(views) == len(GROUPS) and all(_is_healthy(view, has_jumped) for view in views):
                     return views
             return ()
@@ -222,7 +222,7 @@ class World:
 
         def has_all() -> bool:
             with contextlib.suppress(ClientError):
-                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                views = cluster_view.query_all_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
                 leaders = [shifted(self.cluster.place(view.leader).admin, 1, view.group) for view in views if view.leader]
                 return len(leaders) == len(GROUPS) and not any(map(lag_ms, leaders))
             return False
@@ -254,11 +254,12 @@ class World:
                 shutil.rmtree(data, ignore_errors=True)
 
     def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
-        """After `lose_servers`, start the node `first`, which has the data, add the others, and recreate the mirror and the
-        mounts.
+        """Rebuild the cluster after `lose_servers`.
+
+        Start the node `first`, which has the data, add the other nodes, and recreate the mirror and the mounts.
         """
         cluster = self.cluster
-        self.model.ages.happened("a disaster", *VOLUMES)
+        self.model.ages.record_event("a disaster", *VOLUMES)
         self.model.has_future_log = False
         nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
         with replaced_writers(self.listed.archive, GROUPS, RECOVERY_S):
@@ -281,17 +282,18 @@ class World:
         return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
 
     def may_cache(self, mount: str) -> bool:
-        """Return False while the mount's current process has lost the right to cache some volume, so that no change waits for
-        it.
+        """Return whether the mount's current process has the right to cache on all volumes.
+
+        While it lacks that right, changes do not wait for it to acknowledge their invalidations.
         """
         log = (self.home / f"{mount}.log").read_text(errors="replace")
         last = {(process, root): event for event, process, root in _RIGHT_TO_CACHE.findall(log)}
         return not any(event == "lost" and Path(f"/proc/{process}").exists() for (process, _), event in last.items())
 
-    def complaints(self) -> list[str]:
+    def logged_errors(self) -> list[str]:
         """Return the log lines that indicate a bug, or data that did not reach its file."""
         logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
-        return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+        return [f"{log}: {line[0]}" for log in logs for line in _ERROR_LINE.finditer(log.read_text(errors="replace"))]
 
 
 def _is_healthy(view: ClusterView, has_jumped: bool) -> bool:

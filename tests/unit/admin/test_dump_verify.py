@@ -46,12 +46,12 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("why", BAD)
-def test_verify_rejects_dumps_that_a_load_would_refuse(why: str, tmp_path: Path) -> None:
-    nodes, files, directories = BAD[why]
+@pytest.mark.parametrize("message", BAD)
+def test_verify_rejects_dumps_that_a_load_would_refuse(message: str, tmp_path: Path) -> None:
+    nodes, files, directories = BAD[message]
     file = write_dump(tmp_path / "dump", *nodes, files=files, directories=directories)
     assert dump_file.describe(file, verify=False)
-    with pytest.raises(ClientError, match=why):
+    with pytest.raises(ClientError, match=message):
         dump_file.describe(file, verify=True)
 
 

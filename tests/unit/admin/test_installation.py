@@ -37,34 +37,34 @@ def top() -> Iterator[Path]:
 
 def test_an_installation_that_only_root_can_change_is_accepted(top: Path) -> None:
     (top / "unrelated").chmod(0o777)
-    assert installation.open_to_others([top / "env/lib", top / "env/missing.zip"]) is None
+    assert installation.find_unsafe_path([top / "env/lib", top / "env/missing.zip"]) is None
 
 
 @pytest.mark.parametrize("name", [".", "env", "env/lib", "env/lib/module.py", "source", "source/other.py"])
-@pytest.mark.parametrize("how", ["owner", "group", "others"])
-def test_any_path_component_that_others_can_change_is_reported(top: Path, name: str, how: str) -> None:
+@pytest.mark.parametrize("writable_by", ["owner", "group", "others"])
+def test_any_path_component_that_others_can_change_is_reported(top: Path, name: str, writable_by: str) -> None:
     path = top / name
-    if how == "owner":
+    if writable_by == "owner":
         os.chown(path, 1000, 0)
     else:
-        path.chmod(path.stat().st_mode | (0o020 if how == "group" else 0o002))
-    assert installation.open_to_others([top / "env/lib"]) == path
+        path.chmod(path.stat().st_mode | (0o020 if writable_by == "group" else 0o002))
+    assert installation.find_unsafe_path([top / "env/lib"]) == path
 
 
 def test_a_sticky_directory_protects_only_existing_entries_owned_by_root(top: Path) -> None:
     (top / "env").chmod(0o1777)
-    assert installation.open_to_others([top / "env/lib"]) is None
-    assert installation.open_to_others([top / "env/missing.zip"]) == top / "env"
+    assert installation.find_unsafe_path([top / "env/lib"]) is None
+    assert installation.find_unsafe_path([top / "env/missing.zip"]) == top / "env"
     (link := top / "env/link").symlink_to("lib")
     os.lchown(link, 1000, 0)
-    assert installation.open_to_others([link]) == link
+    assert installation.find_unsafe_path([link]) == link
 
 
 def test_a_symlink_loop_does_not_hide_a_users_directory(top: Path) -> None:
     (top / "env/lib/plugin").symlink_to(top / "unrelated/plugin")
     (top / "unrelated/plugin").symlink_to("plugin")
     os.chown(top / "unrelated", 1000, 0)
-    assert installation.open_to_others([top / "env/lib"]) == top / "unrelated"
+    assert installation.find_unsafe_path([top / "env/lib"]) == top / "unrelated"
 
 
 def test_the_installation_includes_the_interpreter_and_the_libraries() -> None:
@@ -85,18 +85,18 @@ def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, m
 def test_a_long_symlink_is_followed_and_an_endless_one_is_refused(top: Path) -> None:
     (top / "unrelated").chmod(0o777)
     (top / "env/lib/far").symlink_to("../lib/" * 200 + "../../unrelated")
-    assert installation.open_to_others([top / "env/lib"]) == top / "unrelated"
+    assert installation.find_unsafe_path([top / "env/lib"]) == top / "unrelated"
     (top / "source/longer").symlink_to("longer/x")
     with pytest.raises(OSError, match="too many symbolic links"):
-        installation.open_to_others([top / "source"])
+        installation.find_unsafe_path([top / "source"])
 
 
-def test_uvs_writable_lock_file_is_ignored_unless_a_symlink_points_to_it(top: Path) -> None:
+def test_the_writable_lock_file_of_uv_is_ignored_unless_a_symlink_points_to_it(top: Path) -> None:
     (lock := top / "env/.lock").touch()
     lock.chmod(0o666)
-    assert installation.open_to_others([top / "env"]) is None
+    assert installation.find_unsafe_path([top / "env"]) is None
     (top / "env/lib/locked.py").symlink_to(lock)
-    assert installation.open_to_others([top / "env"]) == lock
+    assert installation.find_unsafe_path([top / "env"]) == lock
 
 
 @pytest.mark.parametrize(

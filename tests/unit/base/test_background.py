@@ -12,9 +12,7 @@ import pytest
 
 @pytest.mark.full
 def test_the_child_of_an_isolated_program_ignores_pythonpath_too(tmp_path: Path) -> None:
-    """Regression: the package's programs run with -I, but their children loaded the user's libraries instead of the bundled
-    ones.
-    """
+    """Regression: packaged programs run with -I, but their children loaded the user's libraries, not the bundled ones."""
     (tmp_path / "typer.py").write_text("raise SystemExit")
     script = "from keelfs.base.background import spawn; spawn(['mount', '--no-such-option'], None)"
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}

@@ -15,12 +15,12 @@ def test_bounded_map_evicts_the_least_recently_written_entry() -> None:
     assert list(cache.items()) == [("a", 3), ("c", 4)]
 
 
-def test_recent_keeps_the_entries_in_use_and_stays_bounded() -> None:
+def test_the_recent_cache_keeps_entries_in_use_and_stays_bounded() -> None:
     recent: Recent[int, str] = Recent(100)
     for n in range(10_000):
         recent.put(n, "x")
-        assert recent.get(0) or n == 0 or recent.get(0) is not None
-    assert recent.get(0) == "x"
+        assert recent.get(0) == "x"
+        assert len(recent) <= 100
     assert recent.get(5) is None
     assert 50 <= len(recent) <= 100
     recent.drop(0)

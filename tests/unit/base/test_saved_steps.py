@@ -60,10 +60,10 @@ def test_a_directory_that_others_can_write_is_refused(tmp_path: Path) -> None:
         result_in(tmp_path, 1)
 
 
-@pytest.mark.parametrize("left", [b"", b"1\n", b"\xff\nend\n"])
-def test_a_damaged_step_file_is_an_error(tmp_path: Path, left: bytes) -> None:
+@pytest.mark.parametrize("contents", [b"", b"1\n", b"\xff\nend\n"])
+def test_a_damaged_step_file_is_an_error(tmp_path: Path, contents: bytes) -> None:
     result_in(tmp_path, 1)
-    (tmp_path / FOLDER / "step").write_bytes(left)
+    (tmp_path / FOLDER / "step").write_bytes(contents)
     with pytest.raises(ClientError, match="is damaged"):
         result_in(tmp_path, 1)
 

@@ -193,7 +193,7 @@ def test_a_path_with_dot_dot_is_refused(home: Path) -> None:
 
 
 @in_own_thread
-def test_without_the_right_to_mount_root_uses_only_its_own_directories(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_cap_sys_admin_root_may_use_only_its_own_directories(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.base.libc.call", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
     home.parent.chmod(0o1777)
     with preserving_owner(new := home.with_name("new")):
@@ -249,8 +249,8 @@ def test_paths_from_the_working_directory_are_guarded(home: Path, data: str, mon
 def test_a_mirrors_replacement_directory_is_created_before_calling_the_source(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mirroring.group_directory, "chosen", Mock(return_value={}))
-    monkeypatch.setattr(mirroring.node_directory, "mirrored", Mock(return_value=None))
+    monkeypatch.setattr(mirroring.group_directory, "select_directories", Mock(return_value={}))
+    monkeypatch.setattr(mirroring.node_directory, "mirror_source", Mock(return_value=None))
     monkeypatch.setattr(mirroring, "create", Mock(side_effect=ClientError("no answer")))
     for _ in range(2):  # the empty directory is no obstacle
         with pytest.raises(ClientError, match="no answer"):
@@ -325,7 +325,7 @@ def test_a_directory_that_only_the_sudo_user_can_change_is_accepted(
 
 
 @pytest.mark.parametrize("path", ["keel", "new/keel"])
-def test_up_does_not_refuse_the_directories_that_it_has_created_itself(
+def test_keelfs_up_accepts_the_directories_that_it_has_created_itself(
     tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With --background, a second process checks the directories again."""

@@ -22,8 +22,9 @@ Run = Callable[[str], tuple[object, str]]
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Run:
-    """A function that runs a command line in this process, and returns its exit code and output. A server exits immediately
-    with 0.
+    """A function that runs a command line in this process, and returns its exit code and output.
+
+    `keelfs server` exits immediately with 0 instead of serving.
     """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(main, "_load", main.make_app)
@@ -39,7 +40,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp
     return run
 
 
-def test_every_command_shows_examples_that_it_accepts() -> None:
+def test_the_help_of_every_command_has_valid_examples() -> None:
     for name, command in COMMANDS.items():
         assert command.epilog, name
         for line in command.epilog.splitlines():
@@ -62,7 +63,7 @@ def test_version_is_a_command(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "meant"),
+    ("line", "suggestion"),
     [
         ("mont", "mount"),
         ("unmount mnt", "umount"),
@@ -76,9 +77,9 @@ def test_version_is_a_command(run: Run) -> None:
         ("cluster status", "status"),
     ],
 )
-def test_a_mistyped_command_gets_a_suggestion(run: Run, line: str, meant: str) -> None:
+def test_a_mistyped_command_gets_a_suggestion(run: Run, line: str, suggestion: str) -> None:
     code, output = run(line)
-    assert (code, f"Did you mean:\n  keelfs {meant}\n" in output) == (2, True), output
+    assert (code, f"Did you mean:\n  keelfs {suggestion}\n" in output) == (2, True), output
 
 
 @pytest.mark.parametrize(

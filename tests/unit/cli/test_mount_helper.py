@@ -138,7 +138,7 @@ def test_a_fake_mount_mounts_nothing(tmp_path: Path) -> None:
     assert not os.path.ismount(tmp_path)
 
 
-async def test_a_store_that_is_not_up_yet_gives_the_exit_code_that_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unavailable_store_makes_the_mount_exit_with_a_retryable_code(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.assembly.UrlSource", lambda *_: Mock(is_used=False))
     monkeypatch.setattr("keelfs.client.assembly.VolumeStore", Mock(side_effect=ObjectStoreError("refused", transient=True)))
     with pytest.raises(ClientError) as failed:

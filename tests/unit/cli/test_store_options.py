@@ -31,20 +31,20 @@ def no_overrides() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("words", "user"),
+    ("words", "consumer"),
     [
-        (["mount", URL, "/nowhere", *FLAGS], "keelfs.cli.commands.mount._run_recorded"),
+        (["mount", URL, "/nowhere", *FLAGS], "keelfs.cli.commands.mount._serve_with_record"),
         (["import", "s3://bucket?region=r", URL, *FLAGS], "keelfs.transfer.running._connect_and_run"),
         (["export", URL, "s3://bucket?region=r", *FLAGS], "keelfs.transfer.running._connect_and_run"),
         (["gateway", "s3", URL, "--keys=k", "--listen=127.0.0.1:0", *FLAGS], "keelfs.gateway.running._assemble"),
         (["client", "cache", URL, "--cache-group=g", FLAGS[2]], "keelfs.client.cache_member.serve"),
     ],
 )
-def test_each_command_passes_on_its_store_options(monkeypatch: pytest.MonkeyPatch, words: list[str], user: str) -> None:
+def test_each_command_passes_on_its_store_options(monkeypatch: pytest.MonkeyPatch, words: list[str], consumer: str) -> None:
     def reached(*arguments: Any, **kwargs: Any) -> None:
         raise Reached(*(argument.store for argument in arguments if hasattr(argument, "store")))
 
-    monkeypatch.setattr(user, reached)
+    monkeypatch.setattr(consumer, reached)
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")

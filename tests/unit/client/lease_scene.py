@@ -195,7 +195,7 @@ async def scene(
         assert not list(invariants.check(harness.server.store))
 
 
-async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
+async def change_and_check(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
     """Make random changes on either mount, and check each on a random mount. Workers share directories, but not names."""
     paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
     files: dict[str, bytearray] = {}

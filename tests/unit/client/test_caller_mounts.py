@@ -41,7 +41,7 @@ def test_without_a_descriptor_every_mount_of_the_directory_is_checked(monkeypatc
             mounts.read_only_part(place, 5)
 
 
-def test_a_passed_mount_needs_no_url(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mount_with_a_passed_descriptor_is_recognized_without_its_url(monkeypatch: pytest.MonkeyPatch) -> None:
     assert mounts_in(monkeypatch, "2 1 0:9 / /data rw - fuse fuse rw\n", is_passed=True).read_only_part("/", 1) == ""
 
 

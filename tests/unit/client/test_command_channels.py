@@ -29,7 +29,7 @@ from tests.kit.waiting import until
 async def test_a_channel_closed_during_the_attach_leaks_no_session(
     monkeypatch: pytest.MonkeyPatch, servers_answer: bool
 ) -> None:
-    attached, session = asyncio.Future[AsyncMock](), AsyncMock(described=Mock())
+    attached, session = asyncio.Future[AsyncMock](), AsyncMock(open_reply=Mock())
     monkeypatch.setattr(UserSession, "open", lambda *_: attached)
     channels = CommandChannels(Mock(), Squash("all"), MountedTree())
     for name, verbs in (("0", "open put get close"), ("1", "open put get")):

@@ -64,7 +64,7 @@ def statistics_of(meter: RequestMeter) -> Any:
     return SimpleNamespace(requests=meter, mountpoint=Path("/mnt"), meta=SimpleNamespace(root=ROOT), dirs=DirCache())
 
 
-def test_every_request_of_the_kernel_has_a_group() -> None:
+def test_every_fuse_request_type_belongs_to_a_statistics_group() -> None:
     assert {request_name(route.opcode) for route in routes(0).values()} | {*MOUNT_OPERATIONS} == set(GROUPS)
 
 
@@ -249,7 +249,7 @@ def test_time_usage_counts_only_the_time_within_the_span() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "selected"),
+    ("log_filter", "selected"),
     [
         (Filter(operations=["xattr", "read"]), ["getxattr"]),
         (Filter(operations=["opendir"]), ["opendir"]),
@@ -262,7 +262,7 @@ def test_time_usage_counts_only_the_time_within_the_span() -> None:
         (Filter(path="/mnt/ab"), ["rename"]),
     ],
 )
-async def test_each_filter_selects_the_matching_operations(wanted: Filter, selected: list[str]) -> None:
+async def test_each_filter_selects_the_matching_operations(log_filter: Filter, selected: list[str]) -> None:
     meter, names, now_s = make_meter(), [], time.monotonic()
     for name, duration_s, request, uid, pid, code in (
         ("getxattr", 0.1, SimpleNamespace(name=b"a"), 0, 0, errno.ENODATA),
@@ -276,7 +276,7 @@ async def test_each_filter_selects_the_matching_operations(wanted: Filter, selec
     async def send(batch: OperationBatch) -> None:
         names.extend(entry.operation for entry in batch.operations)
 
-    await OperationLog(statistics_of(meter), wanted, send).recent(600)
+    await OperationLog(statistics_of(meter), log_filter, send).recent(600)
     assert names == selected
 
 
@@ -364,14 +364,14 @@ async def test_a_hanging_request_is_shown_once_and_again_when_it_ends(monkeypatc
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "malformed",
     [b"\n", b"[]\n", b"[" * 50_000 + b"\n", b"x" * 70_000, question(filter=[0] * 9), question(filter=[(), "", 0, "", "x"])],
     ids=range(6),
 )
-async def test_a_malformed_query_closes_only_its_own_connection(home: Path, asked: bytes) -> None:
+async def test_a_malformed_query_closes_only_its_own_connection(home: Path, malformed: bytes) -> None:
     meter = make_meter()
     async with endpoint.serving(home / "socket", statistics_of(meter)):
-        for query, is_answered in ((asked, False), (question(ask="recent", seconds=1), True)):
+        for query, is_answered in ((malformed, False), (question(ask="recent", seconds=1), True)):
             reader, writer = await asyncio.open_unix_connection(home / "socket")
             writer.write(query)
             (reply,) = await asyncio.gather(reader.read(), return_exceptions=True)

@@ -61,9 +61,9 @@ def test_valid_urls_are_parsed(text: str, url: VolumeUrl) -> None:
     assert VolumeUrl.parse(str(url)) == url
 
 
-@pytest.mark.parametrize(("text", "why"), REFUSED)
-def test_invalid_urls_are_refused_with_a_reason_and_an_example(text: str, why: str) -> None:
-    with pytest.raises(ClientError, match=why) as refused:
+@pytest.mark.parametrize(("text", "reason"), REFUSED)
+def test_invalid_urls_are_refused_with_a_reason_and_an_example(text: str, reason: str) -> None:
+    with pytest.raises(ClientError, match=reason) as refused:
         VolumeUrl.parse(text)
     assert "keel://127.0.0.1:7420/data" in str(refused.value)
 

@@ -109,7 +109,7 @@ def test_a_server_starts_for_a_user_whose_home_cannot_be_read(home: Path) -> Non
     assert own_certificates.remembered([ADDRESS]) is None
 
 
-def test_a_start_does_not_read_the_notes_of_all_earlier_servers(home: Path) -> None:
+def test_a_server_start_reads_a_bounded_number_of_credentials_notes(home: Path) -> None:
     note = create_certificates()
     own_certificates.remember([f"127.0.0.1:{port}" for port in range(1000, 1500)], note)
     with mock.patch("json.loads", wraps=json.loads) as parsed:

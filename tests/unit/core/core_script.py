@@ -359,13 +359,12 @@ class Script:
         `*` sets the default for new users or groups.
         """
         kind = {"u": e.QUOTA_USER, "g": e.QUOTA_GROUP}.get(account_name[0], e.QUOTA_DIRECTORY)
-        number = (
-            self.ino(account_name)
-            if kind == e.QUOTA_DIRECTORY
-            else DEFAULT_ID
-            if account_name[1:] == "*"
-            else int(account_name[1:])
-        )
+        if kind == e.QUOTA_DIRECTORY:
+            number: int = self.ino(account_name)
+        elif account_name[1:] == "*":
+            number = DEFAULT_ID
+        else:
+            number = int(account_name[1:])
         fields = {name: int(value) for name, value in (word.split("=") for word in limits if word != "none")}
         result = self.world.serve(e.SetQuota(self.world.volume, kind, number, Limits(**fields) if fields else None))
         return errno.errorcode[result.errno] if result.errno else "ok"
@@ -406,9 +405,7 @@ class Script:
         return self.answer(e.RemoveTree(*self.place(path), option == "for-good", self.cred))
 
     def do_sweep(self, limit: str = "100", open_inodes: str = "") -> str:
-        """Sweep the trash. `sweep 10 7,8` treats inodes 7 and 8 as open, and `sweep 10 all` treats every inode as possibly
-        open.
-        """
+        """Sweep the trash. `sweep 10 7,8` treats inodes 7 and 8 as open, and `sweep 10 all` treats all inodes as open."""
         inodes = () if open_inodes in ("", "all") else tuple(int(ino) for ino in open_inodes.split(","))
         op = e.Sweep(self.world.volume, int(limit), inodes, 1 << 62, open_inodes == "all")
         result = self.world.serve(op)

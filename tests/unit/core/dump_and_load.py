@@ -146,7 +146,7 @@ def _attributes(txn: ReadTxn, inode: Inode) -> tuple[Any, ...]:
         number = acl_change.number_of(inode, acl_name)
         if number:
             attributes[acl_name] = codec.decode_acl(txn.get(keys.acl(number)) or b"").value
-    is_hour = inode.flags == IMMUTABLE | TRASH  # its btime is its end, which a load resets
+    is_hour = inode.flags == IMMUTABLE | TRASH  # btime stores the end of the hour, which a load resets
     times = (inode.atime_ns, inode.mtime_ns, inode.ctime_ns, 0 if is_hour else inode.btime_ns)
     return inode.mode, inode.uid, inode.gid, inode.size, inode.rdev, inode.flags, list_bytes, times, attributes
 

@@ -44,8 +44,8 @@ def world() -> World:
     sample.do(e.CommitSlices(4, (e.NewSlice(0, 0, 1, 10, 0, 10), e.NewSlice(0, 10, 2, 5, 0, 5, b"i" * 5)), 0, False))
     sample.do(e.SetXattr(4, b"user.a", b"b", 0, ROOT))
     sample.send(e.MkDir(2, b"e", 0o755, 0, ROOT))
-    sample.do(e.SetXattr(4, acl.ACCESS, LIST, 0, ROOT))
-    sample.do(e.SetXattr(3, acl.DEFAULT, LIST, 0, ROOT))
+    sample.do(e.SetXattr(4, acl.ACCESS, SAMPLE_ACL, 0, ROOT))
+    sample.do(e.SetXattr(3, acl.DEFAULT, SAMPLE_ACL, 0, ROOT))
     sample.send(e.SetLock(4, 7, e.LOCK_RECORD, locks.F_WRLCK, 0, 9, 1))
     sample.send(e.SetLock(4, 8, e.LOCK_RECORD, locks.F_WRLCK, 5, 6, 1, wait=True))
     sample.serve(e.SetVolume(1, '{"trash_days":1}'))
@@ -105,7 +105,7 @@ def lock(ino: int, *held: locks.Lock) -> Callable[[dict[bytes, bytes]], None]:
     return damage
 
 
-LIST = to_bytes("u::rw-,u:1000:r--,g::r--,m::r--,o::---")
+SAMPLE_ACL = to_bytes("u::rw-,u:1000:r--,g::r--,m::r--,o::---")
 
 
 LOCK = locks.Lock(1, 7, locks.F_WRLCK, 0, 9, 1)
@@ -166,19 +166,19 @@ DAMAGE = {
     19: [drop(keys.symlink(5)), put(keys.symlink(4), b"x"), change(5, size=5)],
     20: [drop(keys.volume_name("vol")), change(2, mode=0o100644)],
     21: [
-        put(keys.acl(1), codec.encode_acl(1, 3, LIST)),
-        put(keys.acl(1), codec.encode_acl(2, 2, LIST)),
-        put(keys.acl(2), codec.encode_acl(1, 1, LIST)),
+        put(keys.acl(1), codec.encode_acl(1, 3, SAMPLE_ACL)),
+        put(keys.acl(1), codec.encode_acl(2, 2, SAMPLE_ACL)),
+        put(keys.acl(2), codec.encode_acl(1, 1, SAMPLE_ACL)),
         drop(keys.acl(1)),
         change(4, acl=2),
     ],
     22: [
-        drop(keys.acl_number(acl_store.digest(1, LIST))),
+        drop(keys.acl_number(acl_store.digest(1, SAMPLE_ACL))),
         put(keys.acl_number(b"x" * 32), codec.encode_counter(1)),
-        rewrite(LIST, LIST[:-8]),
-        rewrite(LIST, LIST[:-4] + bytes(4)),
+        rewrite(SAMPLE_ACL, SAMPLE_ACL[:-8]),
+        rewrite(SAMPLE_ACL, SAMPLE_ACL[:-4] + bytes(4)),
     ],
-    23: [change(4, mode=0o100666), rewrite(LIST, to_bytes("u::rw-,g::r--,o::---"))],
+    23: [change(4, mode=0o100666), rewrite(SAMPLE_ACL, to_bytes("u::rw-,g::r--,o::---"))],
     24: [change(4, default_acl=1), change(5, acl=1)],
     25: [
         drop(keys.locked_by(1, 4, 0)),
@@ -198,21 +198,21 @@ DAMAGE = {
         lock(4, LOCK._replace(first=7)),
     ],
     27: [
-        put(keys.tree(3), codec.encode_account(codec.KeptAccount(2, 0, 1, 0, None, 0, False))),
-        put(keys.tree(3), codec.encode_account(codec.KeptAccount(3, 4096, 1, 0, None, 0, False))),
-        put(keys.tree(4), codec.encode_account(codec.KeptAccount(2, 0, 0, 0, None, 0, False))),
+        put(keys.tree(3), codec.encode_account(codec.AccountRecord(2, 0, 1, 0, None, 0, False))),
+        put(keys.tree(3), codec.encode_account(codec.AccountRecord(3, 4096, 1, 0, None, 0, False))),
+        put(keys.tree(4), codec.encode_account(codec.AccountRecord(2, 0, 0, 0, None, 0, False))),
         drop(keys.tree(3)),
         change(3, parent=3),
     ],
     28: [
         drop(keys.owner(1, keys.USER, 0)),
-        put(keys.owner(1, keys.GROUP, 7), codec.encode_account(codec.KeptAccount(0, 0, 0, 0, None, 0, False))),
+        put(keys.owner(1, keys.GROUP, 7), codec.encode_account(codec.AccountRecord(0, 0, 0, 0, None, 0, False))),
         change(4, uid=7),
     ],
     29: [
         put(keys.limited(1, 3), codec.MARK),
-        put(keys.tree(3), codec.encode_account(codec.KeptAccount(2, 4096, 1, 0, Limits(1), 0, False))),
-        put(keys.owner(1, keys.USER, 7), codec.encode_account(codec.KeptAccount(0, 0, 0, 0, Limits(1), 5, False))),
+        put(keys.tree(3), codec.encode_account(codec.AccountRecord(2, 4096, 1, 0, Limits(1), 0, False))),
+        put(keys.owner(1, keys.USER, 7), codec.encode_account(codec.AccountRecord(0, 0, 0, 0, Limits(1), 5, False))),
     ],
     33: [
         drop(keys.trash(1)),
@@ -233,10 +233,10 @@ DAMAGE = {
         put(keys.slice_allocation(9), codec.encode_ranges([(10, 10)])),
     ],
     38: [
-        put(keys.clone(1, 9), codec.encode_clone(codec.KeptClone(1, 99, 1, 1))),
-        put(keys.clone(1, 9), codec.encode_clone(codec.KeptClone(1, 3, 1, 1))),
-        put(keys.clone(1, 2), codec.encode_clone(codec.KeptClone(9, 23, 2, 1))),
-        put(keys.clone(1, 2), codec.encode_clone(codec.KeptClone(1, 23, 3, 1))),
+        put(keys.clone(1, 9), codec.encode_clone(codec.CloneRecord(1, 99, 1, 1))),
+        put(keys.clone(1, 9), codec.encode_clone(codec.CloneRecord(1, 3, 1, 1))),
+        put(keys.clone(1, 2), codec.encode_clone(codec.CloneRecord(9, 23, 2, 1))),
+        put(keys.clone(1, 2), codec.encode_clone(codec.CloneRecord(1, 23, 3, 1))),
     ],
     40: [
         put(keys.mirrored_by("m"), positions.encode(positions.MirrorPosition("m", "h:1", 1, 1 << 62, 1 << 62))),

@@ -29,7 +29,7 @@ from tests.kit.core.core_world import SECOND, World
 
 NAMES = [b"a", b"ab", b"b", b"c", b"d", b"x" * 255]
 XATTRS = [b"user.a", b"user.ab"]
-LISTS = ["u::rwx,u:1000:r--,g::rwx,m::rwx,o::---", "u::rw-,g::r--,g:7:rwx,m::rwx,o::r--", "u::rwx,g::r-x,o::r-x"]
+ACL_TEXTS = ["u::rwx,u:1000:r--,g::rwx,m::rwx,o::---", "u::rw-,g::r--,g:7:rwx,m::rwx,o::r--", "u::rwx,g::r-x,o::r-x"]
 #: Mode, offset and length of a Fallocate.
 RANGES = [(0, 0, 4 * CHUNK_BYTES), (fallocate.ZERO_RANGE, 5, 10), (fallocate.COLLAPSE_RANGE, 4096, CHUNK_BYTES - 4096)]
 NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFile, e.Run)
@@ -115,7 +115,7 @@ class Run:
 
     def chunks(self) -> list[tuple[Ino, int, list[Extent]]]:
         """The live chunks that have data, in random order: file, index and the extents with data."""
-        volume_inodes = {one.ino for one in self.inodes}
+        volume_inodes = {inode.ino for inode in self.inodes}
         all_chunks = [
             (
                 Ino(keys.number_at(key)),
@@ -150,7 +150,7 @@ class Run:
         return e.Repack(next(self.slices), 10_000, copies, tuple([chunk[:2] for chunk in chunks]), bytes(32))
 
     def rewrite(self) -> e.Op:
-        """A repair that changes nothing. It must not keep the rest of its entry from being saved."""
+        """Return a repair that changes nothing. Snapshots must still save the old values for the rest of its entry."""
         key = keys.inode(self.pick())
         return e.Repair((KeyChange(key, repair.digest(self.world.txn.data[key]), self.world.txn.data[key]),))
 
@@ -186,7 +186,7 @@ class Run:
             (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),
             (2, lambda: e.SetXattr(self.pick(), rng.choice(XATTRS), rng.randbytes(rng.randrange(2)), 0, ROOT)),
             (2, lambda: e.RemoveXattr(self.pick(lambda inode: inode.xattr_list > 0), rng.choice(XATTRS), ROOT)),
-            (2, lambda: e.SetXattr(self.pick(), rng.choice([*acl.NAMES]), acl_text.to_bytes(rng.choice(LISTS)), 0, ROOT)),
+            (2, lambda: e.SetXattr(self.pick(), rng.choice([*acl.NAMES]), acl_text.to_bytes(rng.choice(ACL_TEXTS)), 0, ROOT)),
             (1, lambda: e.SetFlags(self.pick(), rng.choice([0, inode_flags.NODUMP]), ROOT)),
             (1, lambda: e.NoteReads((file,), self.world.now_ns, (file,))),
             (1, lambda: e.SetQuota(volume, e.QUOTA_DIRECTORY, self.place()[0], Limits(1 << 40))),
@@ -240,7 +240,7 @@ class Run:
     def compare(self) -> None:
         view = WithSnapshots(self.world.txn)
         for number, copy in self.copies.items():
-            snapshot = catalog.known(self.world.txn, self.world.volume, number)
+            snapshot = catalog.load_known(self.world.txn, self.world.volume, number)
             if snapshot.scope is not Scope.USER:  # no session may see it
                 assert view.get(keys.inode(namespace.root_of(snapshot))) is None
                 assert not copy or copy_of(SnapshotView(self.world.txn, snapshot), snapshot.directory) == copy, snapshot
@@ -283,12 +283,12 @@ class Run:
         """Check that each inode changed since a snapshot is recorded under it or a later snapshot of the same directory."""
         txn, volume = self.world.txn, self.world.volume
         for number, copy in self.copies.items():
-            snapshot = catalog.known(txn, volume, number)
+            snapshot = catalog.load_known(txn, volume, number)
             later = [
                 keys.vague(volume),
                 *(n for n in catalog.numbers(txn, volume, snapshot.directory, snapshot.scope) if n >= number),
             ]
-            for plain, *_ in copy.values():
-                value = txn.get(keys.inode(plain.ino))
-                if value is None or codec.decode_inode(plain.ino, value).version != plain.version:
-                    assert any(txn.get(keys.changed(n, keys.inode(plain.ino))) for n in later), (snapshot, plain)
+            for inode, *_ in copy.values():
+                value = txn.get(keys.inode(inode.ino))
+                if value is None or codec.decode_inode(inode.ino, value).version != inode.version:
+                    assert any(txn.get(keys.changed(n, keys.inode(inode.ino))) for n in later), (snapshot, inode)

@@ -24,7 +24,7 @@ class StagedClone:
         self.seq = world.seq
         top, tight = clone_admission.admit(self.view, world.volume, self.op, world.now_ns)
         if tight:
-            *_, size = clone_admission.exact(clone_walk.pieces(self.view, top, cred))
+            *_, size = clone_admission.exact_costs(clone_walk.pieces(self.view, top, cred))
             clone_admission.require_volume(self.view, world.volume, size)
         cost = clone_admission.cost_of_copy(self.view, top)
         self.numbers = cost.files + cost.dirs

@@ -99,7 +99,7 @@ def test_chmod_updates_the_acl_mode_bits_and_keeps_named_entries(entries: Acl, m
     assert is_valid(after)
     named = [entry for entry in entries if entry.tag in (USER, GROUP)]
     assert [entry for entry in after if entry.tag in (USER, GROUP)] == named
-    if acl.says_more(entries):  # chmod changes the mask, not the owning group's entry
+    if acl.is_extended(entries):  # chmod changes the mask, not the owning group's entry
         assert [entry for entry in after if entry.tag == GROUP_OBJ] == [entry for entry in entries if entry.tag == GROUP_OBJ]
 
 
@@ -108,7 +108,7 @@ def test_chmod_updates_the_acl_mode_bits_and_keeps_named_entries(entries: Acl, m
 def test_an_inherited_acl_grants_no_more_than_the_default_acl_and_the_mode(entries: Acl, mode: int) -> None:
     inherited = acl.inherit(entries, 0o100000 | mode)
     assert inherited.mode == 0o100000 | mode & ~0o777 | (acl.mode_bits(entries) & mode & 0o777)
-    assert (inherited.access is not None) == acl.says_more(entries)
+    assert (inherited.access is not None) == acl.is_extended(entries)
     if inherited.access is not None:
         assert acl.mode_bits(inherited.access) == inherited.mode & 0o777
         assert [(entry.tag, entry.id) for entry in inherited.access] == [(entry.tag, entry.id) for entry in entries]
@@ -136,7 +136,7 @@ def test_access_checks_follow_the_acl_man_page(entries: Acl, want: int, uid: int
     assert acl.permits(entries, want, uid, owner, groups.__contains__) == any(want & ~perm == 0 for perm in granted)
 
 
-def test_an_entry_without_an_id_belongs_to_no_group() -> None:
+def test_an_acl_entry_without_an_id_matches_no_group() -> None:
     """Entries without an ID store 2^32-1, which must not match a group with that number."""
     entries = acl.decode(acl_text.to_bytes("u::rwx,u:1:rwx,g::---,m::rwx,o::---"))
     assert not acl.permits(entries, 4, 9, 5, {0xFFFFFFFF}.__contains__)

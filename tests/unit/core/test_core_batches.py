@@ -17,7 +17,7 @@ def test_a_directory_that_moves_within_an_entry_charges_its_new_parents() -> Non
     assert [codec.decode_account(world.txn.data[keys.tree(ino)]).files for ino in (old, new)] == [0, 2]
 
 
-def test_a_large_reap_drops_locks_too() -> None:
+def test_a_large_reap_removes_the_locks_of_its_files() -> None:
     world = World()
     names = [b"%d" % number for number in range(40)]
     inodes = tuple(world.inode_of(Create(world.root, name, 0o644, 0, True, ROOT)).ino for name in names)

@@ -189,7 +189,7 @@ def lock(ino: Ino, owner: int, first: int, last: int, *, wait: bool = False) -> 
     return e.SetLock(ino, owner, e.LOCK_RECORD, locks.F_WRLCK, first, last, 0, wait)
 
 
-def with_locks_and_results(world: World, files: int, results: int) -> None:
+def add_locks_and_results(world: World, files: int, results: int) -> None:
     created = world.apply(
         *[Item(world.session, 0, 0, e.Create(world.root, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(files)]
     )
@@ -201,7 +201,7 @@ def with_locks_and_results(world: World, files: int, results: int) -> None:
 @pytest.mark.parametrize("keep", [False, True])
 def test_a_session_with_very_many_locks_and_results_closes_in_steps(keep: bool) -> None:
     world = World()
-    with_locks_and_results(world, 500, 3000)
+    add_locks_and_results(world, 500, 3000)
     world.serve(e.CloseSession(world.session, True, keep))
     assert world.do(e.FinishDeletes(())).errno == errno.ESTALE
     assert world.serve(e.OpenSession(world.volume, world.root, b"", "", "", world.session)).errno == errno.EAGAIN
@@ -216,7 +216,7 @@ def test_a_session_with_very_many_locks_and_results_closes_in_steps(keep: bool) 
 
 def test_a_volume_is_destroyed_after_its_sessions_have_closed_in_steps() -> None:
     world = World()
-    with_locks_and_results(world, 500, 0)
+    add_locks_and_results(world, 500, 0)
     assert world.serve(e.DestroyVolume(world.volume, 1000)).count
     assert list(world.txn.scan(keys.LOCKS))
     while world.serve(e.DestroyVolume(world.volume, 1000)).count:
@@ -227,7 +227,7 @@ def test_a_volume_is_destroyed_after_its_sessions_have_closed_in_steps() -> None
 @pytest.mark.full
 def test_one_acknowledgement_deletes_a_limited_number_of_results() -> None:
     world, count = World(), machine.FORGET_MAX + 500
-    with_locks_and_results(world, 0, count)
+    add_locks_and_results(world, 0, count)
     for remaining in (500, 0):
         world.apply(Item(world.session, 0, count, e.FinishDeletes(())))
         assert (reads.results_kept(world.txn, world.session), invariants.check(world.txn)) == (remaining, [])

@@ -14,7 +14,7 @@ from tests.kit.core.core_world import SECOND, World
 
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR
-WRONG = pytest.mark.parametrize("wrong_ns", [25 * HOUR, -25 * HOUR, 3650 * DAY, -3650 * DAY])
+WRONG_CLOCKS = pytest.mark.parametrize("wrong_ns", [25 * HOUR, -25 * HOUR, 3650 * DAY, -3650 * DAY])
 
 
 class Clocked(World):
@@ -48,7 +48,7 @@ class Clocked(World):
         return len(list(trash.origins(self.txn, volume_trash.ino)))
 
 
-@WRONG
+@WRONG_CLOCKS
 def test_trash_retention_does_not_depend_on_the_wall_clock(wrong_ns: int) -> None:
     world = Clocked()
     world.remove(b"before")
@@ -71,7 +71,7 @@ def test_files_trashed_in_a_repeated_wall_clock_hour_do_not_expire_early() -> No
     assert world.trashed() == 2
 
 
-@WRONG
+@WRONG_CLOCKS
 def test_timestamps_are_correct_right_after_the_clock_is_fixed(wrong_ns: int) -> None:
     world = Clocked()
     world.wrong_ns = wrong_ns
@@ -82,7 +82,7 @@ def test_timestamps_are_correct_right_after_the_clock_is_fixed(wrong_ns: int) ->
     assert reads.getattr(world.txn, during.ino).atime_ns == world.now_ns
 
 
-@WRONG
+@WRONG_CLOCKS
 def test_a_soft_quota_grace_period_does_not_depend_on_the_wall_clock(wrong_ns: int) -> None:
     world = Clocked()
     world.serve(e.SetQuota(world.volume, e.QUOTA_USER, 7, Limits(soft_inodes=1, grace_s=3600)))
@@ -98,7 +98,7 @@ def test_a_soft_quota_grace_period_does_not_depend_on_the_wall_clock(wrong_ns: i
     assert not is_accepted(b"d")
 
 
-def test_a_commit_sets_no_mtime_after_its_ctime() -> None:
+def test_a_commit_clamps_a_future_mtime_to_its_ctime() -> None:
     world = Clocked()
     ino, number = world.file(b"f").ino, world.do(e.AllocateIds(e.SLICE_IDS, 1)).first
     written = world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 9, 0, 9),), world.now_ns + DAY, False)).inode
@@ -119,7 +119,7 @@ def test_a_sweep_keeps_a_possibly_open_new_file_even_if_the_clock_is_behind() ->
     assert reads.getattr(world.txn, inode.ino).nlink == 0
 
 
-@WRONG
+@WRONG_CLOCKS
 def test_mirror_positions_use_the_steady_time(wrong_ns: int) -> None:
     world = Clocked()
     world.wrong_ns = wrong_ns

@@ -47,10 +47,10 @@ def describe_tree(txn: DictTxn, top: int) -> list[Any]:
             return
         places[ino] = len(records)
         inode = reads.getattr(txn, ino)
-        acls = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+        acls = [acl_store.load_record(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
         attributes = [(key[9:], value) for key, value in txn.scan(keys.xattrs(ino))]
         target = txn.get(keys.symlink(ino))
-        plain = (
+        fields = (
             inode.mode,
             inode.uid,
             inode.gid,
@@ -62,10 +62,10 @@ def describe_tree(txn: DictTxn, top: int) -> list[Any]:
             inode.flags,
             inode.xattr_list,
         )
-        records.append((depth, name, plain, acls, attributes, target, contents(txn, ino)))
+        records.append((depth, name, fields, acls, attributes, target, contents(txn, ino)))
         for _, value in txn.scan(keys.listings(ino)):
-            below, _, name = codec.decode_listing(value)
-            show(below, name, depth + 1)
+            child, _, name = codec.decode_listing(value)
+            show(child, name, depth + 1)
 
     show(top, b"", 0)
     return records

@@ -134,7 +134,7 @@ def test_compaction_concatenates_the_ranges_and_stores_the_new_digests() -> None
     assert digests.of_slice(file.world.txn, file.new) == bytes(32)
 
 
-def test_filling_holes_counts_as_a_write() -> None:
+def test_a_compaction_that_fills_holes_counts_as_a_write() -> None:
     file = File()
     world = file.world
     world.inode_of(e.SetAttr(file.ino, e.SetAttrValid.MODE, 0o4755, 0, 0, 0, 0, 0, 0, ROOT))
@@ -159,6 +159,6 @@ def test_the_compaction_digest_is_the_sha_256_of_the_extent_records() -> None:
     assert digest([Extent(1, 2, 3, 4, 6, False)]) == hashlib.sha256(struct.pack(">IIQII", 1, 2, 3, 4, 6)).digest()
 
 
-def test_ranges_of_one_byte_and_up_to_the_end_of_a_chunk_are_valid() -> None:
+def test_compaction_accepts_ranges_of_one_byte_and_up_to_the_end_of_a_chunk() -> None:
     op = e.CompactChunk(Ino(1), 0, 1, ((3, 1), (4, CHUNK_BYTES - 4)), b"")
     assert require_ranges(op) == (3, CHUNK_BYTES)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keelfs.core.data import extents
-from keelfs.core.data.extents import Held
+from keelfs.core.data.extents import SliceRef
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import CHUNK_BYTES, Extent
 
@@ -32,7 +32,7 @@ CHANGES = st.lists(
 def test_splice_and_truncate_match_a_per_byte_model(changes: list[tuple[str, int, int, int, bool]]) -> None:
     value = extents.EMPTY
     model: dict[int, tuple[int, int]] = {}
-    sizes: dict[int, Held] = {}
+    sizes: dict[int, SliceRef] = {}
     for number, (action, pos, length, off, inline) in enumerate(changes, start=1):
         before = {slice_id for slice_id, _ in model.values()}
         if action == "truncate":
@@ -42,7 +42,7 @@ def test_splice_and_truncate_match_a_per_byte_model(changes: list[tuple[str, int
             after = extents.splice(value, Extent(pos, length, 0, 0, 0, False))
             model = {at: source for at, source in model.items() if not pos <= at < pos + length}
         else:
-            sizes[number] = Held(number, off + length + 3, inline)
+            sizes[number] = SliceRef(number, off + length + 3, inline)
             after = extents.splice(value, Extent(pos, length, number, off, off + length + 3, inline))
             model |= {pos + at: (number, off + at) for at in range(length)}
         value = after.value
@@ -63,7 +63,7 @@ def test_rewriting_one_page_does_not_grow_a_chunk() -> None:
         spliced = extents.splice(value, Extent(8192, 4096, number, 0, 4096, False))
         value = spliced.value
         assert extents.allocated(0, value) == CHUNK_BYTES
-        assert spliced.freed == ([Held(number - 1, 4096, False)] if number > 2 else [])
+        assert spliced.freed == ([SliceRef(number - 1, 4096, False)] if number > 2 else [])
     assert len(value) == 1 + 3 * extents.RECORD_BYTES
 
 
@@ -75,7 +75,7 @@ def test_splice_does_not_mistake_other_fields_for_a_slice_number() -> None:
     value = extents.splice(value, Extent(5, 5, 8, 0, 5, False)).value
     assert struct.pack(">Q", number) in value[1 + extents.RECORD_BYTES :]
     spliced = extents.splice(value, Extent(10, 90, 9, 0, 90, False))
-    assert spliced.freed == [Held(number, 100, False)]
+    assert spliced.freed == [SliceRef(number, 100, False)]
 
 
 @pytest.mark.parametrize("value", [b"", b"\x02", b"\x01" + b"x" * 23, b"\x00" + b"x" * 24])

@@ -109,5 +109,8 @@ def test_fsck_repairs_junctions(world: World, lost: str, remaining: list[str]) -
     planned = plan(world.txn)
     assert 60 in {violation.number for violation in planned.found}
     for change in planned.changes:
-        world.txn.delete(change.key) if change.new is None else world.txn.put(change.key, change.new)
+        if change.new is None:
+            world.txn.delete(change.key)
+        else:
+            world.txn.put(change.key, change.new)
     assert junction_targets(world) == remaining

@@ -65,7 +65,7 @@ def test_only_late_changes_of_contents_are_recorded() -> None:
     assert not pages(world)
 
 
-def test_a_late_commit_learns_nothing_about_a_file_of_another_volume() -> None:
+def test_a_late_commit_to_a_file_of_another_volume_fails_with_enoent() -> None:
     """A mirror that lacks that volume must get the same result."""
     world = World()
     ino, seen_version = make(world)

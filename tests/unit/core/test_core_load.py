@@ -264,7 +264,7 @@ def loaded(world: World, path: bytes) -> Inode:
     return reads.resolve(world.txn, reads.volume_by_name(world.txn, "new").root, path)
 
 
-def test_a_file_may_continue_in_the_next_batch() -> None:
+def test_a_loaded_file_may_continue_in_the_next_batch() -> None:
     world, volume = start_load()
     put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
     continuation = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])

@@ -99,7 +99,7 @@ def owned(*ranges: tuple[int, int, int], owner: int = 1) -> tuple[Lock, ...]:
         ([(F_WRLCK, 5, 9)], (F_UNLCK, 0, 4), [(F_WRLCK, 5, 9)]),
     ],
 )
-def test_an_owners_ranges_are_split_and_joined(
+def test_the_lock_ranges_of_an_owner_are_split_and_merged(
     held: list[tuple[int, int, int]], requested: tuple[int, int, int], expected: list[tuple[int, int, int]]
 ) -> None:
     (request,) = owned(requested)
@@ -285,7 +285,7 @@ def test_closing_a_session_releases_its_locks_and_cancels_its_waits(expired: boo
     assert not reads.waits_for_lock(world.txn, second, cancelled_seq)
 
 
-def test_a_write_of_an_expired_session_cannot_land_after_another_got_its_lock() -> None:
+def test_an_expired_session_cannot_write_after_its_lock_was_granted_to_another() -> None:
     world = LockWorld()
     second = world.open_session()
     world.lock(second, 1)
@@ -354,10 +354,10 @@ def test_a_lock_query_returns_the_conflicting_lock() -> None:
     world.lock(world.session, 1, F_WRLCK, 10, 19, pid=1234)
     world.lock(world.session, 1, F_RDLCK, 30, 39, pid=1234)
     query = Lock(world.session, 2, F_RDLCK, 0, LAST, 0)
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query) == Lock(world.session, 1, F_WRLCK, 10, 19, 1234)
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query._replace(first=20)) is None
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, query._replace(owner=1, type=F_WRLCK)) is None
-    assert reads.lock_in_the_way(world.txn, world.file, LOCK_FLOCK, query) is None
+    assert reads.conflicting_lock(world.txn, world.file, LOCK_RECORD, query) == Lock(world.session, 1, F_WRLCK, 10, 19, 1234)
+    assert reads.conflicting_lock(world.txn, world.file, LOCK_RECORD, query._replace(first=20)) is None
+    assert reads.conflicting_lock(world.txn, world.file, LOCK_RECORD, query._replace(owner=1, type=F_WRLCK)) is None
+    assert reads.conflicting_lock(world.txn, world.file, LOCK_FLOCK, query) is None
 
 
 # --- deadlocks
@@ -509,16 +509,16 @@ class LocksAgainstModel(RuleBasedStateMachine):
             seq, owner, _, _ = self.waiting.pop(which % len(self.waiting))
             assert self.world.ask(owner.session, e.CancelLock(seq))[1].count == 0
 
-    @rule(who=st.integers(0, 1))
-    def end_session(self, who: int) -> None:
-        closed_session = self.sessions[who]
+    @rule(session_index=st.integers(0, 1))
+    def end_session(self, session_index: int) -> None:
+        closed_session = self.sessions[session_index]
         self.held = {owner: types for owner, types in self.held.items() if owner.session != closed_session}
         self.waiting = [waiter for waiter in self.waiting if waiter[1].session != closed_session]
         assert self.world.serve(e.CloseSession(closed_session, True)).granted == self.grant()
-        self.sessions[who] = self.world.open_session()
+        self.sessions[session_index] = self.world.open_session()
 
     @invariant()
-    def same(self) -> None:
+    def matches_model(self) -> None:
         lock_set = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD).decoded()
         table: dict[LockOwner, dict[int, int]] = {}
         for lock in lock_set.held:
@@ -543,7 +543,7 @@ REQUESTS = st.builds(
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_the_first_request_that_is_not_blocked_is_always_granted_next(budget: Budget) -> None:
+def test_the_first_unblocked_lock_waiter_is_always_granted_next(budget: Budget) -> None:
     @given(st.lists(REQUESTS, max_size=8), st.lists(REQUESTS, max_size=8))
     @settings(max_examples=100)
     def check(held: list[Lock], waiting: list[Lock]) -> None:
@@ -588,7 +588,7 @@ def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch:
     assert LockSet(held, waiters).granted()[1] == list(waiters[::2])
 
 
-def test_waiting_downgrades_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_waiting_lock_downgrades_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "DOWNGRADE_WORK_MAX", 8)
     world = LockWorld()
     for owner in range(4):

@@ -62,7 +62,7 @@ def cred(user: User) -> Cred:
     return Cred(user.uid, user.gid, user.groups)
 
 
-class CoreBesideModel(RuleBasedStateMachine):
+class CoreAgainstModel(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.world = World()
@@ -82,7 +82,7 @@ class CoreBesideModel(RuleBasedStateMachine):
     def node(self, number: int) -> Node:
         return self.tree.nodes[number % len(self.tree.nodes)]
 
-    def both(self, op: e.Op, model: Callable[[int], Any]) -> tuple[Result, Any]:
+    def apply_to_both(self, op: e.Op, model: Callable[[int], Any]) -> tuple[Result, Any]:
         """Apply an operation to the core and the model, check that the errnos are equal, and return both results."""
         now = (self.world.index + 1) * 1_000_000_000
         try:
@@ -106,33 +106,35 @@ class CoreBesideModel(RuleBasedStateMachine):
     def create(self, where: int, name: bytes, perm: int, user: User) -> None:
         parent = self.directory(where)
         op = e.Create(parent.ino, name, perm, 0, False, cred(user))
-        result, created = self.both(op, lambda now: self.tree.create(parent, name, perm, user, now))
+        result, created = self.apply_to_both(op, lambda now: self.tree.create(parent, name, perm, user, now))
         if created:
             node, existed = created
             assert result.existed == existed
-            self.named(node, result)
+            self.record_inode_number(node, result)
 
     @rule(where=CHOICE, name=NAMES, perm=PERMS, user=USER, kind=st.sampled_from([stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK]))
     def mknod(self, where: int, name: bytes, perm: int, user: User, kind: int) -> None:
         parent = self.directory(where)
         op = e.MkNod(parent.ino, name, kind | perm, 0, 0, cred(user))
-        self.named(*reversed(self.both(op, lambda now: self.tree.make(parent, name, kind, perm, user, now))))
+        self.record_inode_number(
+            *reversed(self.apply_to_both(op, lambda now: self.tree.make(parent, name, kind, perm, user, now)))
+        )
 
     @rule(where=CHOICE, name=NAMES, perm=PERMS, user=USER)
     def mkdir(self, where: int, name: bytes, perm: int, user: User) -> None:
         parent = self.directory(where)
         op = e.MkDir(parent.ino, name, perm, 0, cred(user))
         model = lambda now: self.tree.make(parent, name, stat.S_IFDIR, perm & 0o1777, user, now)  # noqa: E731
-        self.named(*reversed(self.both(op, model)))
+        self.record_inode_number(*reversed(self.apply_to_both(op, model)))
 
     @rule(where=CHOICE, name=NAMES, user=USER)
     def symlink(self, where: int, name: bytes, user: User) -> None:
         parent = self.directory(where)
         op = e.SymLink(parent.ino, name, b"to", cred(user))
         model = lambda now: self.tree.make(parent, name, stat.S_IFLNK, 0o777, user, now, b"to")  # noqa: E731
-        self.named(*reversed(self.both(op, model)))
+        self.record_inode_number(*reversed(self.apply_to_both(op, model)))
 
-    def named(self, node: Node | None, result: Result) -> None:
+    def record_inode_number(self, node: Node | None, result: Result) -> None:
         if node is not None:
             assert result.inode is not None
             assert node.ino in (0, result.inode.ino)
@@ -141,15 +143,17 @@ class CoreBesideModel(RuleBasedStateMachine):
     @rule(which=CHOICE, where=CHOICE, name=NAMES, user=USER)
     def link(self, which: int, where: int, name: bytes, user: User) -> None:
         node, parent = self.node(which), self.directory(where)
-        self.both(e.Link(node.ino, parent.ino, name, cred(user)), lambda now: self.tree.link(node, parent, name, user, now))
+        self.apply_to_both(
+            e.Link(node.ino, parent.ino, name, cred(user)), lambda now: self.tree.link(node, parent, name, user, now)
+        )
 
     @rule(where=CHOICE, name=NAMES, user=USER, directory=st.booleans())
     def remove(self, where: int, name: bytes, user: User, directory: bool) -> None:
         parent = self.directory(where)
         if directory:
-            self.both(e.RmDir(parent.ino, name, cred(user)), lambda now: self.tree.rmdir(parent, name, user, now))
+            self.apply_to_both(e.RmDir(parent.ino, name, cred(user)), lambda now: self.tree.rmdir(parent, name, user, now))
         else:
-            self.both(e.Unlink(parent.ino, name, cred(user)), lambda now: self.tree.unlink(parent, name, user, now))
+            self.apply_to_both(e.Unlink(parent.ino, name, cred(user)), lambda now: self.tree.unlink(parent, name, user, now))
 
     @rule(
         where=CHOICE,
@@ -162,7 +166,7 @@ class CoreBesideModel(RuleBasedStateMachine):
     def rename(self, where: int, name: bytes, where2: int, name2: bytes, flags: int, user: User) -> None:
         old, new = self.directory(where), self.directory(where2)
         op = e.Rename(old.ino, name, new.ino, name2, flags, cred(user))
-        _, whiteout = self.both(op, lambda now: self.tree.rename(old, name, new, name2, flags, user, now))
+        _, whiteout = self.apply_to_both(op, lambda now: self.tree.rename(old, name, new, name2, flags, user, now))
         if whiteout is not None:
             whiteout.ino = reads.lookup(self.world.txn, old.ino, name, e.ROOT).ino
 
@@ -170,19 +174,19 @@ class CoreBesideModel(RuleBasedStateMachine):
     def chmod(self, which: int, perm: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.MODE, perm, 0, 0, 0, 0, 0, 0, cred(user))
-        self.both(op, lambda now: self.tree.chmod(node, perm, user, now))
+        self.apply_to_both(op, lambda now: self.tree.chmod(node, perm, user, now))
 
     @rule(which=CHOICE, uid=st.sampled_from([0, 1000, 1001]), gid=st.sampled_from([0, 1000, 3000]), user=USER)
     def chown(self, which: int, uid: int, gid: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.UID | e.SetAttrValid.GID, 0, uid, gid, 0, 0, 0, 0, cred(user))
-        self.both(op, lambda now: self.tree.chown(node, uid, gid, user, now))
+        self.apply_to_both(op, lambda now: self.tree.chown(node, uid, gid, user, now))
 
     @rule(which=CHOICE, size=POSITIONS, user=USER)
     def truncate(self, which: int, size: int, user: User) -> None:
         node = self.node(which)
         op = e.SetAttr(node.ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, cred(user))
-        self.both(op, lambda now: self.tree.truncate(node, size, user, now))
+        self.apply_to_both(op, lambda now: self.tree.truncate(node, size, user, now))
 
     @rule(which=CHOICE, at=POSITIONS, length=st.integers(1, 40), what=st.sampled_from(["objects", "inline", "hole"]))
     def write(self, which: int, at: int, length: int, what: str) -> None:
@@ -195,7 +199,7 @@ class CoreBesideModel(RuleBasedStateMachine):
             self.next_slice += 1
         new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if what == "inline" else b"")
         op = e.CommitSlices(node.ino, (new,), 0, False)
-        self.both(op, lambda now: self.tree.write(node, at, length, slice_id, now))
+        self.apply_to_both(op, lambda now: self.tree.write(node, at, length, slice_id, now))
 
     @rule(which=CHOICE, believed=POSITIONS, length=st.integers(1, 40), inline=st.booleans())
     def append(self, which: int, believed: int, length: int, inline: bool) -> None:
@@ -207,24 +211,24 @@ class CoreBesideModel(RuleBasedStateMachine):
         self.next_slice += 1
         new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if inline else b"")
         op = e.CommitSlices(node.ino, (new,), 0, False, append=True)
-        self.both(op, lambda now: self.tree.write(node, node.size, length, slice_id, now))
+        self.apply_to_both(op, lambda now: self.tree.write(node, node.size, length, slice_id, now))
 
     @rule(which=CHOICE, name=st.sampled_from([b"user.a", b"user.b"]), user=USER, remove=st.booleans())
     def attribute(self, which: int, name: bytes, user: User, remove: bool) -> None:
         node = self.node(which)
         if remove:
             op: e.Op = e.RemoveXattr(node.ino, name, cred(user))
-            self.both(op, lambda now: self.tree.remove_attribute(node, name, user, now))
+            self.apply_to_both(op, lambda now: self.tree.remove_attribute(node, name, user, now))
         else:
             op = e.SetXattr(node.ino, name, b"value", 0, cred(user))
-            self.both(op, lambda now: self.tree.set_attribute(node, name, b"value", user, now))
+            self.apply_to_both(op, lambda now: self.tree.set_attribute(node, name, b"value", user, now))
 
     @rule(which=CHOICE, text=ACL_TEXTS, default=st.booleans(), user=USER)
     def access_list(self, which: int, text: str, default: bool, user: User) -> None:
         node = self.node(which)
         name = (acl_text.DEFAULT if default else acl_text.ACCESS).encode()
         op = e.SetXattr(node.ino, name, acl_text.to_bytes(text), 0, cred(user))
-        self.both(op, lambda now: self.tree.set_acl(node, as_dict(text), default, user, now))
+        self.apply_to_both(op, lambda now: self.tree.set_acl(node, as_dict(text), default, user, now))
 
     @rule(which=CHOICE, mask=st.integers(0, 7), user=USER)
     def access(self, which: int, mask: int, user: User) -> None:
@@ -294,9 +298,7 @@ def bytes_of(chunks: dict[int, list[Extent]]) -> dict[int, tuple[int, int]]:
 
 
 def charge_of(node: Node, chunks: dict[int, list[Extent]]) -> int:
-    """Return a file's expected charge (I10): for each chunk, its data bytes or the cost of its metadata, whichever
-    is larger.
-    """
+    """Return a file's expected charge (I10): for each chunk, the larger of its data bytes and its metadata cost."""
     total = 0
     for index, covered in Counter(at // CHUNK_BYTES for at in node.bytes).items():
         inline = sum({extent.slice: extent.size for extent in chunks[index] if extent.inline}.values())
@@ -313,10 +315,10 @@ def replayed(log: list[Entry]) -> DictTxn:
 
 @pytest.mark.budget(full_s=30)
 def test_random_operations_match_the_model(budget: Budget) -> None:
-    budget.run_machine(CoreBesideModel, steps=40)
+    budget.run_machine(CoreAgainstModel, steps=40)
 
 
-def test_a_refused_op_is_the_same_on_replay() -> None:
+def test_refused_and_resent_items_replay_to_the_same_state() -> None:
     """The smallest log with a refusal and a re-sent item, replayed."""
     world = World()
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"d", 0o755, 0, e.ROOT))

@@ -122,7 +122,7 @@ def test_a_mirror_store_changes_volume_settings_only_at_promotion() -> None:
     copy = Copy(source, source.records[1])
     before = copy.state()
     [source_volume] = reads.volumes(copy.store)
-    assert mirror.needs(copy.store) == (copy.at.index, copy.at.now_ns)
+    assert mirror.complete_up_to(copy.store) == (copy.at.index, copy.at.now_ns)
     assert mirror.settings_for_mount(copy.store, source_volume) == source_volume.settings_json
     copy.take(e.MirrorStore("file:///own", only=("another",)))
     assert mirror.settings_for_mount(copy.store, source_volume) == source_volume.settings_json
@@ -130,13 +130,14 @@ def test_a_mirror_store_changes_volume_settings_only_at_promotion() -> None:
     start_index = copy.at.index
     assert '"near_store":"file:///own","store":"file:///x"' in mirror.settings_for_mount(copy.store, source_volume)
     copy.take(source.records[2], source.records[3])
-    assert mirror.needs(copy.store)[0] == copy.at.index > start_index  # what was removed meanwhile is not copied at all
+    # Data that was removed meanwhile is not copied at all.
+    assert mirror.complete_up_to(copy.store)[0] == copy.at.index > start_index
     assert copy.take(e.MirrorStore("file:///other", copy.at.index, 7))[0].errno == errno.ESTALE
     # The mirror has not reached this index yet.
     assert copy.take(e.MirrorStore("file:///own", copy.at.index + 1, 7))[0].errno == errno.ESTALE
     assert copy.take(e.MirrorStore("file:///own", copy.at.index, 7))[0].count == 1
     assert copy.take(e.MirrorStore("file:///own", copy.at.index - 1, 6))[0].count == 0  # the position never goes back
-    assert mirror.needs(copy.store) == (copy.at.index, 7)
+    assert mirror.complete_up_to(copy.store) == (copy.at.index, 7)
     assert mirror.is_whole(copy.at)
     assert copy.at.store is not None
     assert copy.at.store.only == ("vol", "another")
@@ -146,7 +147,7 @@ def test_a_mirror_store_changes_volume_settings_only_at_promotion() -> None:
     copy.take(*source.records[4:5])
     assert not mirror.is_whole(copy.at)
     other = Copy(source, source.records[4])  # a second mirror, which will follow this one, must get the same result
-    end = mirror.moving_in(copy.at, e.EndMirror())
+    end = mirror.with_own_store(copy.at, e.EndMirror())
     copy.take(end)
     other.take(end)
     assert list(reads.volumes(copy.store)) == list(reads.volumes(other.store))

@@ -64,7 +64,7 @@ def abort(cluster: Cluster) -> None:
 @pytest.mark.rotating(3)
 @pytest.mark.parametrize(("seed", "stride"), [(1, 5), *[(seed, 1) for seed in (2, 3, 4)]])
 @pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
-async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int, stride: int) -> None:
+async def test_a_fault_at_any_step_of_a_move_leaves_one_owner_with_all_data(kind: str, seed: int, stride: int) -> None:
     owners = set()
     for at in itertools.count(2, stride):  # each step counts twice: before and after its effect
         cluster, faulted_ops = Cluster(seed, steps=30 if stride == 1 else 12), list[e.Op]()
@@ -209,7 +209,7 @@ async def test_ids_reused_after_a_restore_do_not_mix_up_volumes_in_a_move(kind: 
         value = acl_text.to_bytes(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
         assert not world.do(e.SetXattr(world.root, b"system.posix_acl_access", value, 0, ROOT)).errno
 
-    def repeat() -> None:
+    def reuse_id() -> None:
         if kind == "acl":
             set_acl(cluster.others[0].world, 8)
         else:
@@ -226,9 +226,9 @@ async def test_ids_reused_after_a_restore_do_not_mix_up_volumes_in_a_move(kind: 
     cluster.sent = []
     cluster.check = lambda: None  # type: ignore[method-assign]
     if is_during:
-        once_at(cluster, Leave.PAUSE, repeat)
+        once_at(cluster, Leave.PAUSE, reuse_id)
     else:
-        repeat()
+        reuse_id()
     await cluster.move()
     assert cluster.owner is (restored if is_during else owner)
     assert cluster.owner.keys_of(cluster.volume).keys() == keys_before.keys()
@@ -243,7 +243,7 @@ async def test_a_change_in_an_entry_without_a_volume_aborts_the_move() -> None:
     cluster.check_at_rest()
 
 
-async def test_the_target_deletes_nothing_while_a_mirror_of_the_source_shows_the_volume() -> None:
+async def test_a_move_target_deletes_no_objects_while_a_source_mirror_still_needs_them() -> None:
     cluster = Cluster(5, steps=5)
     cluster.mirrored_ns, waits = 0, list[bool]()
     source = cluster.source(cluster.groups[1])
@@ -269,7 +269,7 @@ async def start_move(cluster: Cluster) -> e.ReceiveVolume:
     return e.ReceiveVolume(cluster.volume, Receive.KEYS, "vol", 1, move.moves, move.attempt, move.batches)
 
 
-async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> None:
+async def test_a_move_batch_cannot_change_keys_of_another_volume_or_of_the_group() -> None:
     cluster = Cluster(6)
     batch, target, other = await start_move(cluster), cluster.groups[2], cluster.others[1].world
     ino, number = other.inode_of(e.TmpFile(other.root, 0o644, 0, ROOT)).ino, next(cluster.others[1].slices)
@@ -377,8 +377,8 @@ async def test_a_move_adjusts_expiry_times_to_the_steady_time_of_the_target(ahea
     world.do(e.SetAttr(world.resolve("truncated"), e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
     world.do(e.Unlink(world.root, b"removed", ROOT))
     await cluster.move()
-    assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
-    assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
+    assert not trash.expired_hours(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
+    assert trash.expired_hours(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
     assert [deletion.queued_ns for deletion in reads.pending_deletions(target.txn)] == [target.now_ns]
     assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
 

@@ -46,7 +46,7 @@ def snapshot(world: World, name: bytes) -> int:
 
 
 def check_random_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(name_order, "PASSED_MAX", 2 + seed % 3)
+    monkeypatch.setattr(name_order, "SKIPPED_MAX", 2 + seed % 3)
     monkeypatch.setattr(view, "_SKIPPED_MAX", seed % 4)
     rng, world, live = random.Random(seed), new_world(), dict[bytes, bytes]()
     models = {list_of(world.root): list[bytes]()}
@@ -98,7 +98,7 @@ def test_trash_and_snapshots_are_hidden_from_name_order_listings_but_listable() 
 def test_a_snapshot_page_skips_a_bounded_number_of_hidden_names_and_leaks_none(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(name_order, "PASSED_MAX", 2)
+    monkeypatch.setattr(name_order, "SKIPPED_MAX", 2)
     world, names = new_world(), [b"%03d-secret" % number for number in range(60)]
     world.do(e.MkNod(world.root, b"z", 0o100644, 0, 0, ROOT))
     ino = snapshot(world, b"first")

@@ -80,13 +80,18 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=5)
-def test_an_entry_with_many_items_replays_to_the_same_state(budget: Budget) -> None:
-    @given(st.lists(ops(), min_size=1, max_size=30))
+def test_splitting_items_into_entries_changes_neither_outcomes_nor_replay(budget: Budget) -> None:
+    @given(st.lists(ops(), min_size=1, max_size=30), st.integers(1, 30))
     @settings(max_examples=20)
-    def check(wanted: list[e.Op]) -> None:
-        world = World(txn=DictTxn())
-        items = tuple(Item(world.session, seq, max(0, seq - 5), op) for seq, op in enumerate(wanted, start=1))
-        world.apply(*items)
+    def check(operations: list[e.Op], entry_size: int) -> None:
+        world, unsplit = World(txn=DictTxn()), World(txn=DictTxn())
+        items = tuple(Item(world.session, seq, max(0, seq - 5), op) for seq, op in enumerate(operations, start=1))
+        results: list[e.Result] = []
+        for start in range(0, len(items), entry_size):
+            results += world.apply(*items[start : start + entry_size])
+        # Times and versions come from the entry, so only errnos and names can be compared.
+        assert [result.errno for result in results] == [result.errno for result in unsplit.apply(*items)]
+        assert list(world.txn.scan(keys.DENTRY)) == list(unsplit.txn.scan(keys.DENTRY))
         twin = DictTxn()
         for entry in world.log:
             machine.apply(twin, entry)
@@ -238,7 +243,7 @@ def test_time_does_not_run_back_when_a_leader_with_a_slower_clock_takes_over() -
     [(5, True), (LATE_NS, True), (LATE_NS + 1, False), (-1, False), (1 << 62, False), (0, True)],
 )
 def test_a_write_back_change_keeps_its_time_unless_it_is_in_the_future_or_too_old(ago_ns: int, is_kept: bool) -> None:
-    """The trash files removals under this time, so an absurd value would corrupt the state."""
+    """The trash groups removed files by this time, so an absurd value would corrupt the state."""
     world = World()
     now_ns = machine.last_time(world.txn) + 2 * LATE_NS
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"a", 0o755, 0, ROOT), now_ns - ago_ns)

@@ -100,7 +100,7 @@ class Owners(RuleBasedStateMachine):
             self.acknowledged.add(volume)
 
     @rule(name=SITES, count=st.integers(1, 4))
-    def copy_on(self, name: str, count: int) -> None:
+    def replicate(self, name: str, count: int) -> None:
         if self.sites[name].follows is not None:
             self.follow(self.sites[name], count)
 
@@ -127,7 +127,7 @@ class Owners(RuleBasedStateMachine):
 
     @precondition(lambda self: self.replaced)
     @rule(name=SITES)
-    def tell_the_old_owner(self, name: str) -> None:
+    def fence_the_old_owner(self, name: str) -> None:
         site = self.sites[name]
         handover = succession.predecessor(site.store)
         if handover is None or site.follows is not None:
@@ -138,9 +138,10 @@ class Owners(RuleBasedStateMachine):
 
     @precondition(lambda self: self.replaced)
     @rule(name=SITES)
-    def turn(self, name: str) -> None:
-        """Switch a mirror to the new owner as new_source.py does: apply the missing records from its log, then its
-        promotion.
+    def follow_new_owner(self, name: str) -> None:
+        """Switch a mirror to the new owner, as new_source.py does.
+
+        The mirror applies the records that it lacks from the new owner's log, and then the promotion.
         """
         site = self.sites[name]
         at = site.follows
@@ -175,7 +176,7 @@ class Owners(RuleBasedStateMachine):
         if not hasattr(self, "sites"):
             return
         for name in self.sites:
-            self.tell_the_old_owner(name)
+            self.fence_the_old_owner(name)
         owners = [site for site in self.sites.values() if site.follows is None and succession.fence(site.store) is None]
         assert len(owners) == 1
         accounted_for = owners[0].volumes | {volume for site in self.sites.values() for volume in self.lost(site)}

@@ -85,7 +85,7 @@ def test_a_pack_part_overwritten_within_its_own_commit_adds_no_owner(s: Scene) -
 
 @pytest.mark.parametrize("joins", [False, True])
 @pytest.mark.parametrize(("size", "chunks"), [(0, 1), (7, 1), (CHUNK_BYTES - 50, 2), (CHUNK_BYTES - 100, 2), (CHUNK_BYTES, 1)])
-def test_several_parts_of_a_pack_are_appended(s: Scene, joins: bool, size: int, chunks: int) -> None:
+def test_appended_parts_of_a_pack_add_one_owner_per_chunk(s: Scene, joins: bool, size: int, chunks: int) -> None:
     if joins:
         s.commit(s.a, s.part(0, joins=False))
     s.resize(s.b, size)
@@ -122,7 +122,7 @@ def test_a_repeated_commit_adds_only_its_new_slices(s: Scene) -> None:
     assert reads.read_slices(s.world.txn, s.a, 0, 1).inline == {first.slice: first.data, second.slice: second.data}
 
 
-def test_a_join_needs_an_owner_the_right_size_and_unused_bytes(s: Scene) -> None:
+def test_joining_a_pack_requires_a_live_pack_its_right_size_and_unused_bytes(s: Scene) -> None:
     assert s.commit(s.b, s.part(100)) == errno.EINVAL
     assert s.commit(s.a, s.part(100, joins=False), s.part(0, 100, joins=False)) == 0
     assert s.commit(s.b, replace(s.part(200), size=PACK_BYTES + 1)) == errno.EINVAL
@@ -150,7 +150,7 @@ def test_spills_are_limited_per_commit_and_per_chunk(s: Scene) -> None:
     assert s.commit(s.a, s.inline(1, SPILL_MAX), spills=True) == errno.EINVAL
     assert s.commit(s.a, s.inline(0, SPILL_MAX), s.inline(0, 1), spills=True) == errno.EINVAL
     count = SPILL_CHUNK_MAX // SPILL_MAX
-    for pos in range(count):  # each leaves one byte of the one before
+    for pos in range(count):  # each spill leaves one byte of the previous spill visible
         assert s.commit(s.a, s.inline(pos, SPILL_MAX - pos), spills=True) == 0
     assert s.commit(s.a, s.inline(count, 1000), spills=True) == errno.EOPNOTSUPP
     assert len(reads.read_slices(s.world.txn, s.a, 0, 1).inline) == count

@@ -13,7 +13,7 @@ from keelfs.core import codec
 from keelfs.core import entry as e
 from keelfs.core.inode import acl
 from keelfs.core.inode.acl import AclEntry
-from keelfs.core.inode.protection import Loss, Losses, Permissions, barriers_left
+from keelfs.core.inode.protection import Loss, Losses, Permissions, lost_barriers
 from keelfs.core.model import Limits
 from keelfs.core.result import Result
 from tests.kit.core.core_world import World
@@ -43,7 +43,7 @@ def test_a_copy_grants_no_access_that_the_source_denied() -> None:
     rng = random.Random(1)
     for _ in range(400):
         source, old_parent, new_parent = (random_directory(rng) for _ in range(3))
-        copy = source.owned_by(rng.choice(IDS), rng.choice(IDS)).copied_by(0, barriers_left([old_parent], [new_parent], 0))
+        copy = source.owned_by(rng.choice(IDS), rng.choice(IDS)).copied_by(0, lost_barriers([old_parent], [new_parent], 0))
         for person in PEOPLE:
             if person[0] == copy.uid and rights(new_parent, *person) & 1:
                 assert rights(old_parent, *person) & 1, (old_parent, new_parent, copy, person)
@@ -57,7 +57,7 @@ def test_a_copy_of_a_group_directory_stays_accessible_to_the_group() -> None:
     assert below.copied_by(0, [team]) == team  # the owner may have left the team
     assert below.copied_by(1, [team]) == below._replace(mode=team.mode)
     assert team.behind([below]) == team
-    assert not barriers_left([team], [team], 1)
+    assert not lost_barriers([team], [team], 1)
 
 
 def test_reported_losses_survive_in_the_stored_result_for_retries() -> None:

@@ -1,7 +1,7 @@
 """Limits under random operations: no user ever exceeds one, and every account equals a recount.
 
-The invariants, among them I27 to I29, are checked at the end of each run. After each step, an account may be above a limit only
-if it already was, because the limit was set or lowered later. Several ops share an entry, as they do in a busy server.
+The invariants, among them I27 to I29, are checked after each step. An account may be above a limit only if it already was,
+because the limit was set or lowered later. Several ops share an entry, as they do in a busy server.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import FILE_SIZE_MAX, Limits
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
+from tests.kit.core.soundness import require_sound
 from tests.unit.core.dump_and_load import check_reload
 
 UNIT = 4096
@@ -46,7 +47,7 @@ class Quotas(RuleBasedStateMachine):
         except FsError:
             return self.world.root
 
-    def later(self, op: e.Op) -> None:
+    def enqueue(self, op: e.Op) -> None:
         self.pending.append(op)
 
     @rule(path=PATHS, name=NAMES, owner=OWNERS, kind=st.integers(0, 2))
@@ -57,40 +58,40 @@ class Quotas(RuleBasedStateMachine):
             e.Create(parent, name, 0o644, 0, False, cred),
             e.SymLink(parent, name, b"x", cred),
         )
-        self.later(candidates[kind])
+        self.enqueue(candidates[kind])
 
     @rule(path=PATHS, at=FEW, units=st.integers(1, 4))
     def write(self, path: bytes, at: int, units: int) -> None:
         number, self.next_slice = self.next_slice, self.next_slice + 1
         new = e.NewSlice(0, at * UNIT, number, units * UNIT, 0, units * UNIT)
-        self.later(e.CommitSlices(self.place(path), (new,), 0, False))
+        self.enqueue(e.CommitSlices(self.place(path), (new,), 0, False))
 
     @rule(path=PATHS, units=FEW)
     def truncate(self, path: bytes, units: int) -> None:
-        self.later(e.SetAttr(self.place(path), e.SetAttrValid.SIZE, 0, 0, 0, units * UNIT, 0, 0, 0, ROOT))
+        self.enqueue(e.SetAttr(self.place(path), e.SetAttrValid.SIZE, 0, 0, 0, units * UNIT, 0, 0, 0, ROOT))
 
     @rule(path=PATHS, owner=OWNERS, group=OWNERS)
     def chown(self, path: bytes, owner: int, group: int) -> None:
         valid = e.SetAttrValid.UID | e.SetAttrValid.GID
-        self.later(e.SetAttr(self.place(path), valid, 0, owner, group, 0, 0, 0, 0, ROOT))
+        self.enqueue(e.SetAttr(self.place(path), valid, 0, owner, group, 0, 0, 0, 0, ROOT))
 
     @rule(path=PATHS, name=NAMES, path2=PATHS, name2=NAMES, flags=st.sampled_from([0, 0, e.RENAME_EXCHANGE]))
     def rename(self, path: bytes, name: bytes, path2: bytes, name2: bytes, flags: int) -> None:
-        self.later(e.Rename(self.place(path), name, self.place(path2), name2, flags, ROOT))
+        self.enqueue(e.Rename(self.place(path), name, self.place(path2), name2, flags, ROOT))
 
     @rule(path=PATHS, path2=PATHS, name=NAMES)
     def link(self, path: bytes, path2: bytes, name: bytes) -> None:
-        self.later(e.Link(self.place(path), self.place(path2), name, ROOT))
+        self.enqueue(e.Link(self.place(path), self.place(path2), name, ROOT))
 
     @rule(path=PATHS, name=NAMES, directory=st.booleans())
     def remove(self, path: bytes, name: bytes, directory: bool) -> None:
         parent = self.place(path)
-        self.later(e.RmDir(parent, name, ROOT) if directory else e.Unlink(parent, name, ROOT))
+        self.enqueue(e.RmDir(parent, name, ROOT) if directory else e.Unlink(parent, name, ROOT))
 
     @rule(path=PATHS, name=st.sampled_from([b"user.a", b"user.b"]), length=st.sampled_from([0, 100, 500, 600, 5000, 9000]))
     def set_attribute(self, path: bytes, name: bytes, length: int) -> None:
         place = self.place(path)
-        self.later(e.SetXattr(place, name, bytes(length), 0, ROOT) if length else e.RemoveXattr(place, name, ROOT))
+        self.enqueue(e.SetXattr(place, name, bytes(length), 0, ROOT) if length else e.RemoveXattr(place, name, ROOT))
 
     @rule()
     def reap(self) -> None:
@@ -142,13 +143,14 @@ class Quotas(RuleBasedStateMachine):
         ledger = reads.statfs(self.world.txn, self.world.volume)
         assert ledger.usage.bytes <= ledger.settings.capacity_bytes
         assert ledger.usage.inodes <= ledger.settings.capacity_inodes
+        require_sound(self.world.txn)
 
     def teardown(self) -> None:
         """Check that the limits survive a dump and load, and that all invariants hold."""
         if hasattr(self, "world"):
             self.flush()
             check_reload(self.world.txn)
-        assert invariants.check(self.world.txn) == []
+            require_sound(self.world.txn)
 
 
 @pytest.mark.budget(full_s=30)

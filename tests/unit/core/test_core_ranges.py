@@ -156,9 +156,7 @@ class Files(RuleBasedStateMachine):
 
     @rule(which=WHICH, chunk=st.integers(0, 2), chosen=st.integers(1, 255), late=st.booleans())
     def compact(self, which: int, chunk: int, chosen: int, late: bool) -> None:
-        """Compact the data extents that the bits of `chosen` select. If `late`, a write comes first and the
-        compaction fails.
-        """
+        """Compact the data extents that the bits of `chosen` select. If `late`, a racing write makes this fail."""
         file = self.files[which]
         row = reads.read_slices(self.world.txn, file.ino, chunk, 1).chunks.get(chunk, [])
         selected = [extent for at, extent in enumerate(row) if extent.slice != ZEROS and chosen >> at % 8 & 1]
@@ -464,7 +462,8 @@ def test_fallocate_and_copy_range_clear_setuid_and_setgid() -> None:
     world, (ino, other), _ = world_with_files()
     for op in (e.Fallocate(ino, 0, 0, 10, True), e.CopyRange(other, 0, ino, 0, 10, True)):
         world.do(e.SetAttr(ino, e.SetAttrValid.MODE, 0o6755, 0, 0, 0, 0, 0, 0, ROOT))
-        write(world, other, 0, 10, 1) if isinstance(op, e.CopyRange) else None
+        if isinstance(op, e.CopyRange):
+            write(world, other, 0, 10, 1)
         changed = world.inode_of(op)
         assert changed.mode & 0o7777 == 0o755
         assert changed.data_version == changed.version == world.index

@@ -57,7 +57,7 @@ def test_every_retry_of_a_successful_request_gets_its_receipt() -> None:
     assert client.settle(b"1", request=b"another").errno == receipts.REUSED
 
 
-def test_a_settled_failure_stops_a_delayed_attempt() -> None:
+def test_a_receipt_of_a_failure_blocks_a_delayed_attempt_of_the_same_request() -> None:
     client = Client(World())
     assert client.settle(b"1", errno.EALREADY).errno == errno.EAGAIN
     assert client.settle(b"1", errno.EDQUOT).count == errno.EDQUOT
@@ -103,7 +103,7 @@ def test_a_receipt_lasts_at_least_one_generation_and_is_then_deleted() -> None:
     assert not client.mkdir(b"last").errno
 
 
-def test_a_move_shifts_the_generation_to_the_targets_time() -> None:
+def test_a_move_shifts_the_receipt_generation_to_the_steady_time_of_the_target() -> None:
     Client(world := World()).mkdir(b"1")
     volume = reads.volume(world.txn, world.volume)
     [(_, value)] = move_keys.changes(world.txn, volume, keys.receipt_generation(volume.id), 7 * SECOND)

@@ -206,7 +206,7 @@ def test_a_partial_clone_with_a_damaged_record_is_moved_to_lost_and_found() -> N
     world = small_world()
     clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
     clone.grow(2)
-    world.txn.put(keys.clone(world.session, clone.seq), codec.encode_clone(codec.KeptClone(9, world.resolve("d"), 1, 1)))
+    world.txn.put(keys.clone(world.session, clone.seq), codec.encode_clone(codec.CloneRecord(9, world.resolve("d"), 1, 1)))
     for op in repairs(world):
         assert world.serve(op).errno == 0
     assert invariants.check(world.txn) == []
@@ -231,7 +231,7 @@ def test_every_invariant_violation_is_detected_and_repaired(number: int, case: i
 
 
 @pytest.mark.parametrize(("uid", "mode"), [(0, 0o755), (7, 0o700)])
-def test_lost_files_avoid_a_lost_and_found_that_a_user_can_enter(uid: int, mode: int) -> None:
+def test_a_repair_does_not_use_a_lost_and_found_that_users_can_enter(uid: int, mode: int) -> None:
     world = small_world()
     world.do(e.MkDir(world.root, b"lost+found", mode, 0, e.Cred(uid, 0, skip_checks=True)))
     parent, ino = world.resolve("d"), world.resolve("d/f")

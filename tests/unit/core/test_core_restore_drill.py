@@ -79,8 +79,9 @@ def populated_world(enabled: frozenset[str]) -> World:
 
 
 def create_and_remove(world: World) -> None:
-    """Remove files in three ways: one by one like `rm -r`, as a whole tree, and from a directory that then bypasses
-    the trash.
+    """Create files, and remove them in three ways.
+
+    They are removed one by one as by `rm -r`, as a whole tree, and from a directory that then bypasses the trash.
     """
     for path in ("before/old", "before/old/er", "d/tree", "gone"):
         mkdir(world, path, cred=ALICE)

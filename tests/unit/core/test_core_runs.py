@@ -44,14 +44,14 @@ class Scene:
         settings = f'"inline_bytes": 100, "acl": true, "capacity_bytes": {capacity}, "trash_days": {rng.randrange(2)}'
         self.world = w = World(f"{{{settings}}}")
         self.usual = [w.inode_of(ops.MkDir(w.root, b"%d" % n, 0o777, 0, ROOT)).ino for n in range(7)]
-        plain, setgid, listed, long, flagged, closed, immutable = self.usual
+        plain, setgid, with_acl, with_long_acl, flagged, closed, immutable = self.usual
         self.odd = [closed, immutable, w.inode_of(ops.Create(plain, b"taken", 0o644, 0, True, ROOT)).ino, Ino(999)]
         self.usual[5:] = [w.inode_of(ops.MkDir(plain, b"below", 0o777, 0, ROOT)).ino]
         setup = [
             ops.SetAttr(setgid, V.MODE | V.GID, 0o2777, 0, 8, 0, 0, 0, 0, ROOT),
             ops.SetAttr(closed, V.MODE, 0o755, 0, 0, 0, 0, 0, 0, ROOT),
-            ops.SetXattr(listed, acl.DEFAULT, default_acl(), 0, ROOT),
-            ops.SetXattr(long, acl.DEFAULT, default_acl(70), 0, ROOT),
+            ops.SetXattr(with_acl, acl.DEFAULT, default_acl(), 0, ROOT),
+            ops.SetXattr(with_long_acl, acl.DEFAULT, default_acl(70), 0, ROOT),
             ops.SetFlags(flagged, inode_flags.NODUMP | inode_flags.APPEND, ROOT),
             ops.SetFlags(immutable, inode_flags.IMMUTABLE, ROOT),
         ]
@@ -157,7 +157,7 @@ def state(world: World) -> dict[bytes, object]:
     for key, value in txn.data.items():
         if key[:1] == keys.INODE:
             inode = codec.decode_inode(keys.number_at(key), value)
-            acls = [number and acl_store.kept(txn, number) for number in (inode.acl, inode.default_acl)]
+            acls = [number and acl_store.load_record(txn, number) for number in (inode.acl, inode.default_acl)]
             normalized[key] = inode._replace(acl=0, default_acl=0), acls
             for snapshot in snapshots if inode.is_dir else ():
                 view = SnapshotView(txn, snapshot)
@@ -231,7 +231,7 @@ def test_a_run_cannot_create_in_a_directory_that_it_has_removed(trash_days: int,
     assert not invariants.check(world.txn)
 
 
-def test_one_users_permission_does_not_carry_over_to_the_next_step() -> None:
+def test_a_run_checks_permissions_again_when_the_user_changes() -> None:
     world, stranger = World(), Cred(5, 5)
     closed = world.inode_of(ops.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
     for step in (file(closed, b"b", 0, cred=stranger), ops.Unlink(closed, b"a", stranger)):

@@ -28,7 +28,10 @@ def test_a_repair_leaves_only_intact_snapshots(kind: bytes, value: bytes | None)
             run.step()
         run.sweep()
     key = next(key for key, _ in world.txn.scan(kind))
-    world.txn.delete(key) if value is None else world.txn.put(key, value)
+    if value is None:
+        world.txn.delete(key)
+    else:
+        world.txn.put(key, value)
     planned = plan.plan(world.txn)
     assert planned.found
     assert not planned.left

@@ -42,7 +42,7 @@ class FakeSnapshots:
         return self
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
-        snapshot = catalog.known(self.world.txn, self.world.volume, int(name))
+        snapshot = catalog.load_known(self.world.txn, self.world.volume, int(name))
         return pb.SnapshotInfo(number=snapshot.number, root=namespace.root_of(snapshot))
 
     async def read(self, request: pb.Request) -> pb.Response:
@@ -88,7 +88,7 @@ async def require_exact(seed: int, steps: int) -> int:
             run.follow(op, world.do(op))
         if step % 50:
             continue
-        snapshots = [catalog.known(world.txn, world.volume, number) for number, copy in run.copies.items() if copy]
+        snapshots = [catalog.load_known(world.txn, world.volume, number) for number, copy in run.copies.items() if copy]
         visible = [snapshot for snapshot in snapshots if snapshot.scope is Scope.USER]
         if len(visible) > 2:  # the deleted snapshot's change notes move while the pages are read
             delete = e.DeleteSnapshot(world.volume, visible.pop(run.random.randrange(1, len(visible))).number, ROOT)

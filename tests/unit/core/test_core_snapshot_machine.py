@@ -47,7 +47,7 @@ def clone(run: Run) -> Job:
     number = (yield e.CreateSnapshot(world.root, b"clone%d" % world.index, ROOT, scope=Scope.TASK)).first
     if (yield e.HoldSnapshot(world.volume, number, "clone", False, ROOT)).errno:
         return
-    view = SnapshotView(world.txn, catalog.known(world.txn, world.volume, number))
+    view = SnapshotView(world.txn, catalog.load_known(world.txn, world.volume, number))
     tops = [inode for _, inode in walk(view, reads.getattr(view, world.root), inode_flags.TRASH)]
     top = rng.choice([inode for inode in tops if inode.allocated or inode.nlink > 1])
     pieces, used = list(clone_walk.pieces(view, top, ROOT))[:12], 0
@@ -66,7 +66,7 @@ def clone(run: Run) -> Job:
 
 def mount(run: Run) -> Job:
     world = run.world
-    snapshots = [catalog.known(world.txn, world.volume, number) for number in run.copies]
+    snapshots = [catalog.load_known(world.txn, world.volume, number) for number in run.copies]
     opened = yield e.OpenSession(world.volume, run.random.choice([*map(namespace.root_of, snapshots), world.root]), b"", "")
     yield e.CloseSession(opened.first, False)
 
@@ -189,7 +189,9 @@ def test_every_operation_leaves_snapshots_unchanged() -> None:
 @pytest.mark.parametrize(
     "limit", ["history.SPANS_MAX", "preserving._REACH", "preserving._PARENTS_MAX", "preserving._NOTES_MAX"]
 )
-def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshots_stay_correct_when_the_limits_of_change_tracking_are_exceeded(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(f"keelfs.core.snapshots.{limit}", 1)
     run(5, 200, is_exact=False)
 

@@ -57,7 +57,7 @@ def test_snapshot_data_counts_against_a_quota_until_the_snapshots_are_deleted() 
     assert refused.errno == errno.EDQUOT
     assert all(f"snapshots and removed open files keep {8 * size} bytes" in result.detail for result in (refused, created))
     volume = reads.volume(world.txn, world.volume)
-    report = quota_accounts.described(world.txn, volume, quota_accounts.account(world.txn, volume, 0, top.ino), 0, b"")
+    report = quota_accounts.to_message(world.txn, volume, quota_accounts.account(world.txn, volume, 0, top.ino), 0, b"")
     assert (report.kept_bytes, report.kept_bytes_charged) == (8 * size, 4 * size)
     for number in numbers:
         world.do(e.DeleteSnapshot(world.volume, number, ROOT))
@@ -83,7 +83,7 @@ def test_volume_capacity_limits_snapshot_data() -> None:
     assert not world.do(e.CreateSnapshot(top.ino, b"again", ROOT)).errno
 
 
-def test_steps_of_removal_are_smaller_while_they_save_for_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removal_steps_are_smaller_when_a_snapshot_must_keep_old_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inode_removal, "STEP_WORK", 20)
     world = World("{}")
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino

@@ -1,4 +1,4 @@
-"""Saving for snapshots takes many small steps, however many keys one operation changes."""
+"""Old versions are saved for snapshots in many small steps, however many keys one operation changes."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class DeepTree:
 
 @pytest.mark.full
 @pytest.mark.parametrize("snapshots", [1, SIZE])
-def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
+def test_each_step_of_an_entry_saves_only_a_few_keys_for_snapshots(snapshots: int) -> None:
     deep = DeepTree(snapshots)
     for op in deep.changes():
         deep.store.work, counts = 0, []

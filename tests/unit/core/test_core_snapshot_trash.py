@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keelfs.admin.backup.volume_restore import KeptByBackup
+from keelfs.admin.backup.volume_restore import BackupView
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.entry import ROOT
@@ -22,7 +22,7 @@ TRASH_ON = '{"trash_days": 1}'
 def backed_up(world: World) -> catalog.Snapshot:
     world.do(e.MkDir(world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino, b".trash", 0o755, 0, ROOT))
     created = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
-    return catalog.known(world.txn, world.volume, created.first)
+    return catalog.load_known(world.txn, world.volume, created.first)
 
 
 def test_a_backup_snapshot_can_be_dumped_after_the_trash_is_enabled() -> None:
@@ -58,7 +58,7 @@ def test_a_restore_shows_exactly_what_the_snapshot_keeps_in_random_histories(bud
                 run.step()
             run.apply(e.RemoveTree(*run.entry(), False, ROOT), e.SetFlags(world.root, NODUMP * (turn % 5 == 3), ROOT))
             (created,) = run.apply(e.CreateSnapshot(world.root, b"backup%d" % turn, ROOT, scope=catalog.Scope.BACKUP))
-            batches = TreeWalk(KeptByBackup(world.txn), reads.getattr(world.txn, world.root)).batches()
+            batches = TreeWalk(BackupView(world.txn), reads.getattr(world.txn, world.root)).batches()
             restored = [node.name for batch in batches for node in batch.nodes if node.name]
             assert restored == [path.rpartition(b"/")[2] for path in run.copies[created.first] if path]
             assert b".trash" not in restored

@@ -153,7 +153,7 @@ class Copy:
 
     def take(self, *records: MirrorRecord) -> list[e.Result]:
         index = self.store.index_applied + 1
-        items = tuple(Item(0, 0, 0, mirror.mine(self.at, record)) for record in records)
+        items = tuple(Item(0, 0, 0, mirror.filter_record(self.at, record)) for record in records)
         results = machine.apply(self.store, Entry(index, 0, items))
         self.store.mark_applied(index)
         return results

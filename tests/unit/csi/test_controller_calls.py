@@ -129,7 +129,7 @@ CALLS: dict[str, tuple[dict[str, Any], str, Code]] = {
     "DeleteSnapshot": ({"snapshot_id": SNAPSHOT}, "snapshot_id", Code.OK),
     "GetSnapshot": ({"snapshot_id": SNAPSHOT}, "snapshot_id", Code.NOT_FOUND),
 }
-WRONG: list[tuple[str, dict[str, Any], Code]] = [
+INVALID_CALLS: list[tuple[str, dict[str, Any], Code]] = [
     ("ControllerExpandVolume", {"capacity_range": {}}, BAD),
     ("ControllerExpandVolume", {"capacity_range": {"required_bytes": -5}}, BAD),
     ("ControllerExpandVolume", {"capacity_range": {"limit_bytes": 4096}}, Code.OUT_OF_RANGE),
@@ -158,7 +158,7 @@ async def test_an_invalid_create_volume_returns_the_right_code_and_changes_nothi
 
 @pytest.mark.full
 async def test_invalid_arguments_return_the_right_code_and_change_nothing(scene: Scene) -> None:
-    rows = [(method, CALLS[method][0] | fields, code) for method, fields, code in WRONG]
+    rows = [(method, CALLS[method][0] | fields, code) for method, fields, code in INVALID_CALLS]
     for method, (valid, key, unknown) in CALLS.items():
         valid_id = valid[key]
         other_kind = valid_id.translate(str.maketrans(":@", "@:"))
@@ -216,7 +216,7 @@ class Step(NamedTuple):
 def steps(scene: Scene) -> dict[str, Step]:
     admin = {"secrets": scene.secret("admin")}
     create, delete = ("CreateVolume", scene.creation("pvc-b")), ("DeleteVolume", {"volume_id": "vol/k8s:pvc-b"})
-    cut = ("CreateSnapshot", {"name": "snapshot-b", "source_volume_id": VOLUME})
+    take_snapshot = ("CreateSnapshot", {"name": "snapshot-b", "source_volume_id": VOLUME})
     drop = ("DeleteSnapshot", {"snapshot_id": "vol/k8s@snapshot-b"})
     make = ("CreateVolume", scene.creation("pvc-b", OWN_VOLUME | {"store": f"file://{scene.store}"}, **admin))
     destroy = ("DeleteVolume", {"volume_id": "csi-pvc-b:pvc-b", **admin})
@@ -230,8 +230,8 @@ def steps(scene: Scene) -> dict[str, Step]:
         "clone": Step(("CreateVolume", scene.creation("pvc-b", **source(VOLUME))), None, delete),
         "expand": Step(expand, create, delete),
         "delete": Step(delete, create, None),
-        "snapshot": Step(cut, None, drop),
-        "delete a snapshot": Step(drop, cut, None),
+        "snapshot": Step(take_snapshot, None, drop),
+        "delete a snapshot": Step(drop, take_snapshot, None),
         "create a volume": Step(make, None, destroy),
         "delete a volume": Step(destroy, make, None),
     }
@@ -253,8 +253,9 @@ async def send(scene: Scene, call: tuple[str, dict[str, Any]] | None) -> Any:
 
 
 class Crashes:
-    """Aborts an operation right after one of its changes. The exception is not a ClientError, so the operation does not clean
-    up.
+    """Aborts an operation right after one of its changes.
+
+    The exception is not a ClientError, so the operation does not clean up.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,7 +295,9 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
     for count in itertools.count(1):
         await send(scene, step.before)
         crashes.changes_left = count
-        code, has_crashed, crashes.changes_left = await outcome(send(scene, step.call)), crashes.changes_left <= 0, 0
+        code = await outcome(send(scene, step.call))
+        has_crashed = crashes.changes_left <= 0
+        crashes.changes_left = 0
         assert code is (Code.INTERNAL if has_crashed else Code.OK)
         assert await scene.stat("k8s/pvc-b") is None or "k8s/pvc-b" in await scene.quotas(), "a directory without a quota"
         if then == "repeated":
@@ -360,7 +363,7 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
 
 
 @pytest.mark.full
-async def test_deleting_the_last_reader_deletes_its_snapshot_despite_crashes(
+async def test_deleting_the_last_read_only_claim_deletes_its_snapshot_despite_crashes(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crashes, start, all_steps = Crashes(monkeypatch), await scene.state(), steps(scene)
@@ -369,7 +372,8 @@ async def test_deleting_the_last_reader_deletes_its_snapshot_despite_crashes(
         await scene.create("pvc-b", **reading("vol/k8s@snapshot-b"))
         await send(scene, all_steps["delete a snapshot"].call)
         crashes.changes_left = count
-        code, crashes.changes_left = await outcome(send(scene, all_steps["delete"].call)), 0
+        code = await outcome(send(scene, all_steps["delete"].call))
+        crashes.changes_left = 0
         await send(scene, all_steps["delete"].call)
         assert await scene.state() == start, count
         if code is Code.OK:
@@ -378,7 +382,7 @@ async def test_deleting_the_last_reader_deletes_its_snapshot_despite_crashes(
 
 
 @pytest.mark.full
-async def test_a_reader_that_races_with_delete_snapshot_is_refused_and_leaves_nothing(
+async def test_a_read_only_claim_that_races_with_delete_snapshot_is_refused_cleanly(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, first_names = ControllerTree.directory, ControllerTree.first_names

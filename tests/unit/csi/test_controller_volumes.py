@@ -100,7 +100,7 @@ async def test_create_volume_accepts_any_name_and_a_missing_capacity(scene: Scen
     assert await scene.fill(f"{volume.volume_context['path']}/file", 100 * MIB) == 0
 
 
-async def test_every_access_mode_is_confirmed_but_no_block_volume(scene: Scene) -> None:
+async def test_all_access_modes_are_confirmed_but_block_volumes_are_not(scene: Scene) -> None:
     modes = [capability(mode, mount_flags=["noatime"]) for mode in Mode.Mode.values() if mode]
     volume = await scene.create("pvc-a", volume_capabilities=modes)
     answer = await scene.call("ValidateVolumeCapabilities", volume_id=volume.volume_id, volume_capabilities=modes)
@@ -269,7 +269,7 @@ async def test_a_symbolic_link_in_the_path_is_not_followed(scene: Scene) -> None
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", claims.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
+@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", claims.MARK), ("k8s/.csi/volumes/pvc-a", catalog.DATA_INODE)])
 async def test_a_claim_is_recognized_if_only_its_mark_or_its_inode_has_changed(scene: Scene, path: str, note: bytes) -> None:
     volume = await scene.create("pvc-a")
     await scene.change(setxattr=pb.SetXattr(ino=await scene.ino(path), name=note, value=b"1"))

@@ -19,7 +19,7 @@ from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.record import NodeMountRecord
 from keelfs.csi.node.state_dir import CA, StateDir
 from keelfs.csi.secret import Secret
-from keelfs.csi.sidecar.tokens import NeededSecret, Renewer, User
+from keelfs.csi.sidecar.tokens import NeededSecret, Renewer, SidecarPod
 from keelfs.tls.certificates import make_missing
 from tests.kit.csi.objects import Json
 
@@ -86,7 +86,7 @@ class FailingApi:
 async def test_an_unexpected_failure_with_one_token_does_not_stop_the_webhook() -> None:
     api: Any = FailingApi()
     renewer = Renewer(api, 3600)
-    renewer.follow({"uid": User("app", (NeededSecret("team", "data", "token"),))})
+    renewer.update_pods({"uid": SidecarPod("app", (NeededSecret("team", "data", "token"),))})
     await renewer.write_due()
     assert len(api.events) == 1
     assert "a value" not in api.events[0]

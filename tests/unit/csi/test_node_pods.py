@@ -38,12 +38,12 @@ class FullNode:
         self.pods: dict[str, Json] = {}
         self.record = NodeMountRecord(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[])
         self.state = Mock(StateDir, path=root / "id/state", **{"is_leaving.return_value": False})
-        self.hold("", HolderState.STARTING, is_alive=False)
+        self.set_holder("", HolderState.STARTING, is_alive=False)
         monkeypatch.setattr(pod_reconciler, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         host = Host("node1", root, root, root, cast("Cluster", self), cgroup_root=root)
         self.reconciler = pod_reconciler.PodReconciler(host, self.record, self.state, Mock())
 
-    def hold(self, pod: str, state: HolderState, *, is_alive: bool = True) -> None:
+    def set_holder(self, pod: str, state: HolderState, *, is_alive: bool = True) -> None:
         self.state.status.return_value, self.state.has_holder.return_value = HolderStatus(state, holder=pod), is_alive
 
     async def run(self, seconds: int) -> None:
@@ -53,7 +53,7 @@ class FullNode:
 
     async def start(self) -> str:
         await self.run(3)
-        self.hold(self.record.pod, HolderState.SERVING)
+        self.set_holder(self.record.pod, HolderState.SERVING)
         await self.run(1)
         return self.record.pod
 
@@ -104,7 +104,7 @@ async def test_an_old_pod_keeps_its_cpu_weight_while_its_successor_is_pending(no
     uid = UID.replace("a", "b")
     weight = put(tmp_path / f"kubepods/burstable/pod{uid}/cpu.weight", "1\n")
     node.has_placeholder, node.record.pod, node.pods["old"] = False, "old", {"metadata": {"uid": uid}, "status": {}}
-    node.hold("old", HolderState.SERVING)
+    node.set_holder("old", HolderState.SERVING)
     for _ in range(2):
         await node.run(5)
         assert (weight.read_text(), list(node.pods)) == ("157", ["old", node.record.pod])
@@ -113,18 +113,18 @@ async def test_an_old_pod_keeps_its_cpu_weight_while_its_successor_is_pending(no
 
 async def test_a_crashed_pod_keeps_its_slot_until_its_successor_serves(node: FullNode) -> None:
     first = await node.start()
-    node.hold(first, HolderState.SERVING, is_alive=False)
+    node.set_holder(first, HolderState.SERVING, is_alive=False)
     await node.run(60)
     assert list(node.pods) == [first, node.record.pod]
     node.slots = 1
     assert [await node.start()] == list(node.pods) != [first]
 
 
-async def test_a_worker_that_the_kernel_kills_is_reported_until_the_mount_serves(node: FullNode, tmp_path: Path) -> None:
+async def test_an_oom_killed_worker_is_reported_until_the_mount_serves_again(node: FullNode, tmp_path: Path) -> None:
     weight = put(tmp_path / f"kubepods/burstable/pod{UID}/cpu.weight", "1\n")
     pod = await node.start()
     assert weight.read_text() == "157"
-    node.hold(pod, HolderState.STARTING)
+    node.set_holder(pod, HolderState.STARTING)
     put(weight.with_name("memory.events"), "oom 1\noom_kill 1\n")
     await node.run(5)
     assert node.reconciler.failure == mount_pod.OUT_OF_MEMORY

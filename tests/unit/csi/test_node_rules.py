@@ -53,7 +53,7 @@ def host(tmp_path: Path, cluster: FakeCluster) -> Host:
 
 @pytest.fixture
 def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Each step of a mount asks the holder for its descriptor, and gets none."""
+    """A mock of `descriptors.fetch`, with which a mount asks the holder for its descriptor at each step. It returns None."""
     monkeypatch.setattr(descriptors, "fetch", mock := Mock(return_value=None))
     return mock
 
@@ -88,7 +88,7 @@ async def test_an_unused_mount_waits_for_node_capacity_only_until_its_token_expi
     now_s = time.monotonic() + host.times.token_s - 600
     monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
     monkeypatch.setattr(StateDir, "has_spare", True)
-    monkeypatch.setattr(mount, "_keep_pod", keep_pod := AsyncMock())
+    monkeypatch.setattr(mount, "_reconcile_pod", keep_pod := AsyncMock())
     monkeypatch.setattr(PodReconciler, "has_failure", lambda _, cause: cause is Cause.NO_CAPACITY)
     running = asyncio.create_task(mount.run())
     await until(lambda: keep_pod.called or running.done())
@@ -98,7 +98,7 @@ async def test_an_unused_mount_waits_for_node_capacity_only_until_its_token_expi
     assert not cluster.by_name
 
 
-async def test_a_mount_outlives_a_failure_to_report_its_problem(
+async def test_a_node_mount_keeps_running_if_reporting_its_problem_fails(
     mount: node_mount.NodeMount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mount, "warn", warn := AsyncMock(side_effect=RuntimeError))

@@ -19,7 +19,7 @@ from keelfs.csi.pod_options import ContainerOptions
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from keelfs.csi.sidecar import admission, certificate, layout, mounter, webhook
 from keelfs.csi.sidecar.injection import Template
-from keelfs.csi.sidecar.tokens import Renewer, User
+from keelfs.csi.sidecar.tokens import Renewer, SidecarPod
 from keelfs.metaserver.access import tokens
 from keelfs.tls.certificates import make_missing
 from tests.kit.csi.objects import api_object, bound, claim, pod, storage_class
@@ -77,7 +77,7 @@ def secrets_of(manifest):
 
 
 @pytest.mark.full
-async def test_the_charts_variables_and_volumes_reach_only_the_container_that_uses_the_store(api, monkeypatch):
+async def test_helm_chart_env_and_volumes_are_added_only_to_the_file_system_sidecar(api, monkeypatch):
     variable, volume = {"name": "HTTPS_PROXY", "value": "http://proxy"}, {"name": "ca", "configMap": {"name": "ca"}}
     additions = ContainerOptions(env=[variable], volumes=[volume], volumeMounts=[{"name": "ca", "mountPath": "/ca"}])
     monkeypatch.setitem(globals(), "TEMPLATE", Template("keelfs:1", "Never", {}, additions))
@@ -127,7 +127,7 @@ async def test_readmission_keeps_other_webhooks_changes_and_patches_their_contai
     assert [twice[name]["volumeMounts"][0]["subPath"] for name in ("mesh", "main")] == ["mnt", "mnt"]
 
 
-async def test_read_only_claims_get_read_only_tokens_and_read_only_mounts_no_propagation(server, api):
+async def test_a_read_only_claim_gets_a_read_only_token_and_a_read_only_mount_does_not_propagate(server, api):
     server.put(*bound("logs"))
     manifest = pod("app", "data", "logs")
     manifest["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
@@ -138,7 +138,7 @@ async def test_read_only_claims_get_read_only_tokens_and_read_only_mounts_no_pro
     assert "mountPropagation" not in by_name["main"]["volumeMounts"][1]
 
 
-async def test_the_class_chooses_the_image_and_resources_but_not_those_of_the_mounter(server, api):
+async def test_the_storage_class_sets_the_image_and_resources_of_the_sidecar_not_the_mounter(server, api):
     assert containers(await admitted(api, pod("app", "data")))["keelfs-fs-data"]["image"] == "default:3"
     server.put(*bound("data", mountImage="other:2", mountCpuLimit="2", mountMemoryRequest="4Gi"))
     by_name = containers(await admitted(api, pod("app", "data")))
@@ -278,7 +278,7 @@ class Renewal:
     async def round(self, *pods, after_s=0):
         """Run one renewal round, and return the contents of the token Secret of the claim `data`, if it exists."""
         self.now_s += after_s
-        self.renewer.follow({manifest["metadata"]["uid"]: user for manifest in pods if (user := User.of(manifest))})
+        self.renewer.update_pods({manifest["metadata"]["uid"]: user for manifest in pods if (user := SidecarPod.of(manifest))})
         await self.renewer.write_due()
         return values(self.server.objects.get(("secrets", "team", "keelfs-token-data"), {}))
 
@@ -416,7 +416,7 @@ async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, a
 
 @pytest.mark.needs("fuse")
 def test_an_abandoned_mount_is_replaced_and_then_removed_at_shutdown(home):
-    places, stop, now_s = layout.Places.of("data", home), threading.Event(), [0.0]
+    places, stop, now_s = layout.ClaimPaths.of("data", home), threading.Event(), [0.0]
     for folder in (places.data / layout.MOUNTPOINT, places.state, places.secret):
         os.makedirs(folder)
     (places.secret / layout.OPTIONS).write_text("noexec")

@@ -17,7 +17,7 @@ from keelfs.csi.view.survey import ClusterRecords, Survey
 from keelfs.dashboard import kubernetes
 from keelfs.dashboard.kubernetes import KubernetesInfo, limit_of
 from keelfs.metaserver.activity.claims import KubernetesMark
-from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
+from keelfs.metaserver.activity.mount_reports import MountGauges, TallySummary
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.protos.activity_pb2 import Directory, Limit
@@ -40,9 +40,7 @@ HANDLE = "pv-team-data"
 
 
 def survey(*objects, limits=()):
-    """Return the survey of a cluster with a healthy pod `app`. `objects` are added, and replace the defaults of the
-    same name.
-    """
+    """Return the survey of a cluster with a healthy pod `app`, plus `objects`, which replace defaults of the same name."""
     defaults = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
     merged = {resource["metadata"]["uid"]: resource for resource in (*defaults, *objects)}.values()
     records_by_kind = (
@@ -240,12 +238,12 @@ def test_unrelated_limits_and_placeholder_pods_cause_no_findings():
 
 def test_hints_on_other_pages_name_claims_and_do_not_repeat_findings():
     shared = [*bound("data", mountSharing="class"), *bound("more", prefix="main:", mountSharing="class")]
-    known = KubernetesInfo(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
-    assert known.mount("m") == "team/data and 1 more on n0"
-    assert [bool(known.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
+    info = KubernetesInfo(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
+    assert info.mount("m") == "team/data and 1 more on n0"
+    assert [bool(info.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
     rule, mount = (
         hints.MOUNT_RULES[1],
-        hints.MountView(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
+        hints.MountView(SimpleNamespace(id=1, volume=1), MountGauges(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
     )
     original = [
         *hints.about_mounts([hints.RuleMatch(rule, 3, variant) for variant in (mount, mount._replace(claim="team/data"))], str),
@@ -253,7 +251,7 @@ def test_hints_on_other_pages_name_claims_and_do_not_repeat_findings():
         hints.about_quota("main", Fullest(0.9, 0, 7), b"", KubernetesMark("pv-team-more")),
         hints.about_quota("copy", Fullest(0.9, 0, 8), b"", KubernetesMark("pv-team-more")),
     ]
-    assert [hint.text for hint in known.hints(original)] == [
+    assert [hint.text for hint in info.hints(original)] == [
         *["The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s)."] * 2,
         "The directory with inode 7 in claim team/more is changed by 3 mounts.",
         "The PersistentVolume pv-team-more is 90% full.",
@@ -320,7 +318,7 @@ async def test_visitors_share_one_kubernetes_watch_that_stops_when_they_leave(tm
         await until(lambda: has(1199))
         assert list(server.lists.values()) == [1] * 7
         server.refusal = 403
-        await until(lambda: "refused" in watcher.trouble)
+        await until(lambda: "refused" in watcher.error)
         assert await has(1199)
         await leave()
         with pytest.raises(ClientError, match="refused"):
@@ -338,7 +336,7 @@ async def test_a_hanging_kubernetes_api_does_not_block_other_pages(monkeypatch):
     visit = SimpleNamespace(kubernetes=observer.KubernetesObserver(SimpleNamespace(pages=pages), "keelfs"), has=bool)
     monkeypatch.setattr(visit.kubernetes, "wake", wake := AsyncMock(wraps=visit.kubernetes.wake))
     try:
-        assert await kubernetes.known(visit) == KubernetesInfo(
+        assert await kubernetes.kubernetes_info(visit) == KubernetesInfo(
             None, {"Kubernetes": "the lists of Kubernetes are still loading"}
         )
         wake.assert_awaited_once_with(0)  # only the page about Kubernetes waits longer

@@ -99,14 +99,14 @@ def test_the_overall_health_includes_warnings_and_unreadable_sources(level, prob
 )
 def test_health_is_one_sentence_with_a_remedy(facts, sentence, remedy):
     fake = replace(FakeCluster.of("n1", "n2", "n3"), **facts)
-    health = advice.health(cluster_view.look([admin_of("n1")], fake.connect))
+    health = advice.health(cluster_view.query_group([admin_of("n1")], fake.connect))
     assert sentence in health.sentence
     assert health.advice.startswith(remedy)
 
 
 def test_a_mirror_that_is_behind_is_not_healthy():
     fake = replace(FakeCluster.of("n1", "n2", "n3"), evidence={"n1": {"mirror": {"is_mirror": True, "silent_ms": 300_000}}})
-    health = advice.health(cluster_view.look([admin_of("n1")], fake.connect))
+    health = advice.health(cluster_view.query_group([admin_of("n1")], fake.connect))
     sentence = "The cluster is degraded, because this mirror is 5 minutes behind its source."
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
 
@@ -233,7 +233,7 @@ def test_logins_and_links_expire_and_logins_per_name_are_limited():
     for login in created:
         registry.add(login)
     assert [login for login in created if registry.find(login.key) is None] == [created[1]]
-    code = registry.offer("token")
+    code = registry.create_link("token")
     clock.now_s += 3600
     assert registry.find(created[0].key) is None
     with pytest.raises(ClientError, match="expired"):
@@ -264,6 +264,6 @@ async def test_a_client_that_never_reads_loses_its_connection():
         assert not state.connections
 
 
-def test_a_sentence_keeps_the_spelling_of_a_clients_name():
+def test_capitalizing_a_sentence_does_not_change_a_client_name():
     assert advice.sentence("speech has no grant for this path (EACCES)") == "speech has no grant for this path."
     assert advice.sentence("this needs the role admin") == "This needs the role admin."

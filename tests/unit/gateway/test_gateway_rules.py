@@ -25,7 +25,7 @@ from keelfs.gateway.keys import read_keys
 from keelfs.gateway.s3 import listing, uploads
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.request import S3Request, parsed
+from keelfs.gateway.s3.request import S3Request, parse_xml
 from keelfs.gateway.s3.signature import SignatureChecker, SignatureFields, signature_of
 from tests.kit.real.gateways import SECRET
 from tests.kit.waiting import let_pass_async, until
@@ -91,7 +91,7 @@ def test_a_header_cannot_be_signed_twice() -> None:
 )
 def test_xml_that_costs_far_more_than_its_size_is_refused(xml: str) -> None:
     with pytest.raises(S3Error, match="more than"):
-        parsed(xml.encode())
+        parse_xml(xml.encode())
 
 
 async def test_a_deeply_nested_key_does_not_break_the_listing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ async def decoded(payload: str, wire: str, headers: dict[str, str], seed: str = 
     signer = SignatureChecker(
         SignatureFields("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
     )
-    return await Body(headers, receive, payload, signer).whole(1 << 20)
+    return await Body(headers, receive, payload, signer).read_all(1 << 20)
 
 
 @pytest.mark.parametrize("payload", _EXAMPLES)
@@ -226,10 +226,10 @@ def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @contextlib.asynccontextmanager
-async def served(other: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]:
+async def served(custom_app: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]:
     """Yield a server, and a function that sends it bytes on a new connection.
 
-    Unless `other` replaces the application, the server reads the request body and sends an endless response.
+    Unless `custom_app` replaces the application, the server reads the request body and sends an endless response.
     """
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -244,7 +244,7 @@ async def served(other: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]
         await serving.respond(send, 400)
 
     with socket.create_server(("127.0.0.1", 0)) as listening, contextlib.ExitStack() as stack:
-        server = uvicorn.Server(serving.configure(other or app, None, None))
+        server = uvicorn.Server(serving.configure(custom_app or app, None, None))
         running = asyncio.create_task(server.serve([listening]))
 
         def connect(data: bytes) -> socket.socket:

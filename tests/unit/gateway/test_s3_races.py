@@ -30,7 +30,7 @@ async def test_a_directory_key_survives_a_concurrent_put_or_delete_below_it(
         step = getattr(bucket.tree, after)
         monkeypatch.setattr(bucket.tree, after, step_and_put)
         for key in (b"put/below", b"implicit/below"):
-            with await bucket.unnamed(key) as file:
+            with await bucket.create_unnamed(key) as file:
                 await bucket.publish(file, key, ObjectRecord("etag"), always)
             await bucket.delete(key, always)
         assert [*await other.tree.members(await other.directory(), 2)] == [b"put"]

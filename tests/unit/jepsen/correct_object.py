@@ -79,8 +79,10 @@ def _try(apply: Apply, operation: Operation) -> tuple[str, Any]:
         return FAIL, str(refusal)
 
 
-def altered(history: list[Operation], which: Callable[[Operation], bool], rng: random.Random, **change: Any) -> list[Operation]:
-    """Return `history` with `change` applied to a random operation for which `which` is true."""
-    candidates = [number for number, operation in enumerate(history) if which(operation)]
+def altered(
+    history: list[Operation], predicate: Callable[[Operation], bool], rng: random.Random, **change: Any
+) -> list[Operation]:
+    """Return `history` with `change` applied to a random operation that satisfies `predicate`."""
+    candidates = [number for number, operation in enumerate(history) if predicate(operation)]
     number = rng.choice(candidates)
     return [*history[:number], replace(history[number], **change), *history[number + 1 :]]

@@ -60,7 +60,7 @@ class Directory:
         return None
 
 
-def listed(seed: int) -> tuple[list[Operation], list[str]]:
+def directory_history(seed: int) -> tuple[list[Operation], list[str]]:
     directory = Directory()
     return Run(seed).history(300, directory.choose, directory.apply), sorted(directory.names)
 
@@ -69,7 +69,7 @@ def listed(seed: int) -> tuple[list[Operation], list[str]]:
 @MANY
 @given(SEEDS)
 def test_the_set_checker_detects_lost_revived_unknown_and_duplicate_names(seed: int) -> None:
-    history, names = listed(seed)
+    history, names = directory_history(seed)
     last = ok_operation("list", "d", names, elements.FINAL)
     assert elements.check([*history, last]) == []
     removed = {operation.value for operation in history if operation.op == "remove"}

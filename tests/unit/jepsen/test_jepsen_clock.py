@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.clock import Clock, off_s
+from jepsen.clock import Clock, drift_s
 
 #: The true monotonic clock is the same for all processes, so any difference from the test's clock is the injected skew.
 READER = """
@@ -45,9 +45,9 @@ def test_a_process_reads_the_clock_that_was_set(tmp_path: Path, module: str) -> 
 
         assert max(map(abs, skews())) < 1
         clock.set(3600.0, 1.0)
-        day, day_ns, steady, steady_ns = skews()
-        assert day == pytest.approx(3600, abs=1)
-        assert day_ns == pytest.approx(3600, abs=1)
+        wall, wall_ns, steady, steady_ns = skews()
+        assert wall == pytest.approx(3600, abs=1)
+        assert wall_ns == pytest.approx(3600, abs=1)
         assert max(abs(steady), abs(steady_ns)) < 1, "a jump is of the time of day only"
         assert clock.off_s == pytest.approx(3600, abs=1)
         child.stdin.close()
@@ -55,7 +55,7 @@ def test_a_process_reads_the_clock_that_was_set(tmp_path: Path, module: str) -> 
 
 def test_changing_the_clock_rate_keeps_the_accumulated_skew() -> None:
     fast = (0.0, 2.0, 100.0, 0.0)
-    assert off_s(fast, 100.0) == 0
-    assert off_s(fast, 110.0) == 10
-    true_again = (0.0, 1.0, 110.0, off_s(fast, 110.0))
-    assert off_s(true_again, 500.0) == 10, "a monotonic clock never goes back"
+    assert drift_s(fast, 100.0) == 0
+    assert drift_s(fast, 110.0) == 10
+    true_again = (0.0, 1.0, 110.0, drift_s(fast, 110.0))
+    assert drift_s(true_again, 500.0) == 10, "a monotonic clock never goes back"

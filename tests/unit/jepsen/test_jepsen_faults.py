@@ -106,7 +106,7 @@ def test_a_disk_that_has_failed_can_still_lose_power(home: Path) -> None:
 
 
 def test_a_killed_program_is_not_reported_as_stopped(tmp_path: Path) -> None:
-    """Its entry in /proc is gone."""
+    """A killed program has no entry in /proc from which its state could be read."""
     ready = "import os, sys, time; os.write(int(sys.argv[-1]), b'ready\\n'); os.close(int(sys.argv[-1])); time.sleep(100)"
     program = Program((), tmp_path / "log", module=("-c", ready))
     program.start()

@@ -45,7 +45,7 @@ def test_a_history_round_trips_through_its_file(tmp_path: Path) -> None:
         ("f1", 6, OK),
         ("<lost>", "no answer", INFO),
     ]
-    assert not loaded.operations[-1].known
+    assert not loaded.operations[-1].is_determinate
     assert [(fault.op, fault.result, fault.called, fault.returned) for fault in loaded.faults] == [
         ("kill leader", "n1", 1.5, 2.5)
     ]

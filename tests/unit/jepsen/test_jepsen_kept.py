@@ -23,7 +23,7 @@ def close(client: int, mark: str, kind: Kind = OK) -> Operation:
     return operation(client, kept.CLOSE, "d/f", mark, kind=kind)
 
 
-def look(mark: str | None, client: int = 0) -> Operation:
+def observation(mark: str | None, client: int = 0) -> Operation:
     return operation(client, kept.LOOK, result={"d/f": mark} if mark else {})
 
 
@@ -33,23 +33,23 @@ def aside(client: int, mark: str, path: str = "d/f") -> Operation:
 
 CONFLICT = [close(0, "a"), operation(1, kept.RIVAL, "d/f"), close(1, "b")]
 HISTORIES = {
-    "in place": ([close(0, "a"), look("a")], set()),
-    "overwritten by its author": ([close(0, "a"), close(0, "b"), look("b")], set()),
-    "set aside": ([*CONFLICT, look("b"), aside(0, "a")], set()),
-    "never acknowledged": ([close(0, "a", INFO), close(1, "b", FAIL), look(None)], set()),
-    "truncated by a write that failed": ([close(0, "a"), close(0, "b", INFO), look("0 other bytes")], set()),
-    "missing": ([close(0, "a"), look(None)], {LOST}),
-    "empty": ([close(0, "a"), look("0 other bytes")], {LOST}),
-    "an older version": ([close(0, "a"), close(0, "b"), look("a")], {LOST}),
-    "gone after a refused open": ([close(0, "a"), close(0, "b", FAIL), look(None)], {LOST}),
-    "only on its own mount": ([close(0, "a"), look("a"), look(None, 1)], {LOST}),
-    "dropped in a conflict": ([*CONFLICT, look("b")], {LOST}),
-    "the rival's is overwritten": ([*CONFLICT, look("a")], {LOST}),
-    "set aside with other contents": ([*CONFLICT, look("b"), aside(0, "3 other bytes")], {LOST}),
-    "named by another mount": ([*CONFLICT, look("b"), aside(1, "a")], {LOST}),
-    "named by another path": ([*CONFLICT, look("b"), aside(0, "a", "d/g")], {LOST}),
-    "not at the named place": ([*CONFLICT, look("b"), aside(0, kept.MISSING)], {LOST, "the log names the right place"}),
-    "set aside without a conflict": ([close(0, "a"), look(None), aside(0, "a")], {"only a conflict sets a file aside"}),
+    "in place": ([close(0, "a"), observation("a")], set()),
+    "overwritten by its author": ([close(0, "a"), close(0, "b"), observation("b")], set()),
+    "set aside": ([*CONFLICT, observation("b"), aside(0, "a")], set()),
+    "never acknowledged": ([close(0, "a", INFO), close(1, "b", FAIL), observation(None)], set()),
+    "truncated by a write that failed": ([close(0, "a"), close(0, "b", INFO), observation("0 other bytes")], set()),
+    "missing": ([close(0, "a"), observation(None)], {LOST}),
+    "empty": ([close(0, "a"), observation("0 other bytes")], {LOST}),
+    "an older version": ([close(0, "a"), close(0, "b"), observation("a")], {LOST}),
+    "gone after a refused open": ([close(0, "a"), close(0, "b", FAIL), observation(None)], {LOST}),
+    "only on its own mount": ([close(0, "a"), observation("a"), observation(None, 1)], {LOST}),
+    "dropped in a conflict": ([*CONFLICT, observation("b")], {LOST}),
+    "the rival's is overwritten": ([*CONFLICT, observation("a")], {LOST}),
+    "set aside with other contents": ([*CONFLICT, observation("b"), aside(0, "3 other bytes")], {LOST}),
+    "named by another mount": ([*CONFLICT, observation("b"), aside(1, "a")], {LOST}),
+    "named by another path": ([*CONFLICT, observation("b"), aside(0, "a", "d/g")], {LOST}),
+    "not at the named place": ([*CONFLICT, observation("b"), aside(0, kept.MISSING)], {LOST, "the log names the right place"}),
+    "set aside without a conflict": ([close(0, "a"), observation(None), aside(0, "a")], {"only a conflict sets a file aside"}),
 }
 
 

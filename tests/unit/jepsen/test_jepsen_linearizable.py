@@ -53,8 +53,8 @@ def is_linearizable(operations: Sequence[Operation], model: Any, initial: Hashab
     It is if the completed operations, and some subset of the others, have an order that respects real time and that the model
     allows.
     """
-    completed = [operation for operation in operations if operation.known]
-    indeterminate = [operation for operation in operations if not operation.known]
+    completed = [operation for operation in operations if operation.is_determinate]
+    indeterminate = [operation for operation in operations if not operation.is_determinate]
     for count in range(len(indeterminate) + 1):
         for subset in itertools.combinations(indeterminate, count):
             for order in itertools.permutations([*completed, *subset]):
@@ -125,7 +125,7 @@ def test_a_stale_read_is_detected_with_a_short_counterexample(seed: int) -> None
     rng, attributes = random.Random(seed), Attributes()
     history = Run(seed, lost=0.02).history(400, attributes.choose, attributes.apply)
     settled = max(operation.called for operation in history) + 10
-    old = next(operation for operation in history if operation.op == "set" and operation.known)
+    old = next(operation for operation in history if operation.op == "set" and operation.is_determinate)
     fresh = replace(old, value=rng.randrange(10**9), called=settled, returned=settled + 1)
     stale = replace(old, op="get", value=None, result=old.value, called=settled + 2, returned=settled + 3)
     (violation,) = linearizable.check([*history, fresh, stale], Register())

@@ -67,7 +67,7 @@ def test_a_link_across_a_junction_is_a_violation(result: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("op", ["rename", "link", "rename-directory"])
-def test_try_across_succeeds_within_one_file_system(tmp_path: Path, op: str) -> None:
+def test_the_junction_crossing_probe_succeeds_within_one_file_system(tmp_path: Path, op: str) -> None:
     assert junctions.try_across(op, tmp_path / "a", tmp_path / "b") == ["no error"]
 
 

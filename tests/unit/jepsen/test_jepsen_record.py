@@ -14,8 +14,8 @@ from jepsen.workloads import WORKLOADS
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals/jepsen.md"
 
 
-def summary(**other: Any) -> dict[str, Any]:
-    """Return the summary.json of a run, with the fields in `other` replaced."""
+def summary(**overrides: Any) -> dict[str, Any]:
+    """Return the summary.json of a run, with the fields in `overrides` replaced."""
     fault = {"name": "kill leader", "gap_s": 1.25, "p99_before_ms": 20.4, "p99_during_ms": None, "p99_after_ms": 90.0}
     return {
         "at": "2027-01-01T00:00:00+00:00",
@@ -30,7 +30,7 @@ def summary(**other: Any) -> dict[str, Any]:
         "violations": [],
         "operations": {"ok": 1000, "fail": 20, "info": 3},
         "faults": [fault, {**fault, "gap_s": 3.0}],
-        **other,
+        **overrides,
     }
 
 

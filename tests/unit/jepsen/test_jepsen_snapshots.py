@@ -39,7 +39,7 @@ def listed(*names: str) -> Operation:
 CHANGES = [operation(1.0, "mkdir", "d", [""]), operation(1.2, "create", "d", ["a"]), operation(1.4, "create", "d", ["b"])]
 SYNCED = operation(1.3, trees.SYNC, "d", [""])
 DIED = operation(1.5, "mkdir", "e", [""], "error: ENOTCONN", INFO)
-GOES_ON = [operation(at / 2, "mkdir", f"other{at}", [""]) for at in range(3, 20)]
+LATER_CHANGES = [operation(at / 2, "mkdir", f"other{at}", [""]) for at in range(3, 20)]
 WITH_OTHERS = operation(20, snapshots.READ, "s", result=[["d", "other3"], read("a").result[1]])
 DELETED = operation(25, snapshots.DELETE, "s")
 HISTORIES = {
@@ -58,7 +58,7 @@ HISTORIES = {
     "without what a dead mount had synced": ([SYNCED, DIED, create(2), read()], {COMPLETE}),
     "out of order, although the mount died": ([DIED, create(2), read("b")], {WHOLE}),
     "the mount was cut off": ([create(2, 5), read("a")], set()),
-    "slow, but the mount was there": ([*GOES_ON, create(1.52, 5), WITH_OTHERS], {COMPLETE}),
+    "slow, but the mount was there": ([*LATER_CHANGES, create(1.52, 5), WITH_OTHERS], {COMPLETE}),
     "deleted": ([create(2), read("a", "b"), DELETED, listed()], set()),
     "perhaps deleted": ([create(2), read("a", "b"), operation(25, snapshots.DELETE, "s", kind=INFO), listed()], set()),
     "lost": ([create(2), read("a", "b"), listed()], {KEPT}),

@@ -11,7 +11,7 @@ import pytest
 
 from jepsen.__main__ import main
 from jepsen.defects import DEFECTS, MOUNT, SERVER
-from jepsen.matrix import MATRICES, in_lanes
+from jepsen.matrix import MATRICES, run_in_parallel
 from jepsen.nemeses import NEMESES
 from jepsen.run import suits
 from jepsen.workloads import WORKLOADS
@@ -68,6 +68,6 @@ def test_lanes_run_each_task_once_or_repeat_them_until_a_deadline() -> None:
         return str(number)
 
     tasks = [partial(task, number) for number in range(10)]
-    assert sorted(in_lanes(tasks, 2, math.inf)) == sorted(map(str, range(10)))
+    assert sorted(run_in_parallel(tasks, 2, math.inf)) == sorted(map(str, range(10)))
     assert sorted(executed) == list(range(10))
-    assert len(in_lanes(tasks, 2, 0.001)) > len(tasks)
+    assert len(run_in_parallel(tasks, 2, 0.001)) > len(tasks)

@@ -51,7 +51,7 @@ async def _replies(call: Any) -> AsyncIterator[Any]:
         yield reply
 
 
-class Line:
+class AdminConnection:
     """A connection to the admin port, which calls methods by name."""
 
     def __init__(self, grpc_channel: grpc.aio.Channel) -> None:
@@ -78,22 +78,22 @@ class Line:
 
 
 @asynccontextmanager
-async def line(client: Harness) -> AsyncIterator[Line]:
+async def admin_connection(client: Harness) -> AsyncIterator[AdminConnection]:
     async with channel(client.admin, client.credentials) as opened:
-        yield Line(opened)
+        yield AdminConnection(opened)
 
 
-def bearing(token: str) -> tuple[tuple[str, str], ...]:
+def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
     return (("authorization", f"Bearer {token}"),) if token else ()
 
 
 @asynccontextmanager
-async def token_line(address: str, certs: Path, token: str) -> AsyncIterator[Line]:
+async def token_connection(address: str, certs: Path, token: str) -> AsyncIterator[AdminConnection]:
     """Open a separate connection that authenticates with `token` instead of a certificate."""
     credentials = grpc.ssl_channel_credentials((certs / "ca.crt").read_bytes())
     async with grpc.aio.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1)]) as opened:
-        call = Line(opened)
-        call.metadata = bearing(token)
+        call = AdminConnection(opened)
+        call.metadata = bearer_metadata(token)
         yield call
 
 

@@ -131,7 +131,7 @@ class Bucket:
     async def files_of_backups(self) -> list[set[int]]:
         return [files_in(await self.state(backup)) for backup in self.earlier()]
 
-    async def has_all(self, site: Harness) -> None:
+    async def assert_restorable(self, site: Harness) -> None:
         """Assert that the backups restore to exactly the server's state."""
         for _ in range(10):
             before = site.server.store.index_applied
@@ -165,7 +165,7 @@ class Fault:
 
         monkeypatch.setattr(LocalDir, method, faulty)
 
-    async def strikes(self, times: int = 1) -> None:
+    async def wait_for_hits(self, times: int = 1) -> None:
         await until(lambda: self.hits >= times, "the fault")
 
     def end(self) -> None:
@@ -177,7 +177,7 @@ def snapshots(site: Harness) -> list[str]:
     state = site.server.store
     [volume] = reads.volumes(state)
     numbers = sorted(catalog.numbers(state, volume.id, volume.root, catalog.Scope.BACKUP))
-    return [catalog.known(state, volume.id, number).name.decode().removeprefix("backup-") for number in numbers]
+    return [catalog.load_known(state, volume.id, number).name.decode().removeprefix("backup-") for number in numbers]
 
 
 async def detach(peer: Peer) -> None:

@@ -21,12 +21,15 @@ class Mount(MountPeer):
 
 
 class Scene:
-    """A server with two mounts. `mine` holds the directory `leased`, and `theirs` is another session."""
+    """A server with two mounts, `holder` and `rival`.
 
-    def __init__(self, harness: Harness, mine: Mount, theirs: Mount) -> None:
+    `holder` has the lease on the directory `leased`, which contains the file `below`. The directory `other` is not leased.
+    """
+
+    def __init__(self, harness: Harness, holder: Mount, rival: Mount) -> None:
         self.harness = harness
-        self.mine = mine
-        self.theirs = theirs
+        self.holder = holder
+        self.rival = rival
         self.leased = 0
         self.below = 0
         self.other = 0
@@ -44,9 +47,9 @@ async def mount(harness: Harness, **attach: Any) -> Mount:
 async def scene(home: Path, **config: Any) -> AsyncIterator[Scene]:
     async with serving(home, **config) as harness:
         prepared = Scene(harness, await mount(harness), await mount(harness, leases=False))
-        prepared.other, _ = await prepared.theirs.mkdir(b"other")
-        await prepared.theirs.create(b"file")
-        prepared.leased, leased = await prepared.mine.mkdir(b"leased")
+        prepared.other, _ = await prepared.rival.mkdir(b"other")
+        await prepared.rival.create(b"file")
+        prepared.leased, leased = await prepared.holder.mkdir(b"leased")
         assert leased
-        prepared.below = ino_of(await prepared.mine.create(b"a file", prepared.leased))
+        prepared.below = ino_of(await prepared.holder.create(b"a file", prepared.leased))
         yield prepared

@@ -18,7 +18,7 @@ from keelfs.protos.framing import MAGIC, framed
 from tests.kit.servers.stream_peer import DEADLINE_S, ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.mount_peer import MountPeer
-from tests.unit.metaserver.raft_nodes import Node, grown
+from tests.unit.metaserver.raft_nodes import Node, grown_cluster
 
 
 class Mount(MountPeer):
@@ -36,7 +36,7 @@ class Mount(MountPeer):
     async def mkdir(self, name: bytes, parent: int = 0) -> int:
         return ino_of(await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755)))
 
-    def told(self, field: str) -> list[Any]:
+    def notifications(self, field: str) -> list[Any]:
         return [getattr(note, field) for note in self.notes if note.HasField(field)]
 
 
@@ -76,7 +76,7 @@ class Site:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[Node]]:
-    async with grown(tmp_path_factory.mktemp("proxies")) as running:
+    async with grown_cluster(tmp_path_factory.mktemp("proxies")) as running:
         yield running
 
 
@@ -90,7 +90,7 @@ async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterat
         await node.harness.close_peers()
 
 
-def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def record_leader_items(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return a list that collects the kinds of the items that the leader receives from now on, except renewals."""
     kinds: list[str] = []
     handlers = downlink._ITEMS  # noqa: SLF001
@@ -104,10 +104,10 @@ def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return kinds
 
 
-class Raw:
+class RawConnection:
     """A connection that outlasts its streams."""
 
-    async def connect(self, node: Node) -> Raw:
+    async def connect(self, node: Node) -> RawConnection:
         host, _, port = node.listen.rpartition(":")
         self._reader, self.writer = await asyncio.open_connection(host, int(port), ssl=node.harness._contexts.client())  # noqa: SLF001
         self.writer.write(MAGIC)

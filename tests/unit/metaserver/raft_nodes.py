@@ -68,7 +68,7 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def grown(root: Path, names=("n1", "n2", "n3"), **config):
+async def grown_cluster(root: Path, names=("n1", "n2", "n3"), **config):
     """A cluster that began as a single node with a volume and a file in it."""
     async with serving(root / "n1", **config) as single:
         peer = await single.peer()

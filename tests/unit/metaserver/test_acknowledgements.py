@@ -36,7 +36,7 @@ class Scene:
         """Notify `streams` of an applied change of session 1, and queue its answer."""
         for stream in streams:
             stream.notify_inode(seq, False)
-        self.table.notified(1, seq, streams)
+        self.table.add_change(1, seq, streams)
         self.table.answer(1, seq, lambda: self.answered.append(seq))
 
 
@@ -72,7 +72,7 @@ def test_an_acknowledgement_covers_all_earlier_frames_and_no_later_one() -> None
 def test_an_acknowledgement_may_come_before_the_result() -> None:
     scene = Scene()
     stream = scene.stream()
-    scene.table.notified(1, 1, [stream])
+    scene.table.add_change(1, 1, [stream])
     scene.table.acknowledge(stream, 1)
     scene.table.answer(1, 1, lambda: scene.answered.append(1))
     assert scene.answered == [1]
@@ -83,7 +83,7 @@ def test_acknowledged_changes_without_a_local_caller_leave_no_state() -> None:
     scene = Scene()
     stream = scene.stream()
     for seq in range(1, 4):
-        scene.table.notified(1, seq, [stream])
+        scene.table.add_change(1, seq, [stream])
     assert scene.table.unfinished == 3
     scene.table.acknowledge(stream, 1)
     assert scene.table.unfinished == 0

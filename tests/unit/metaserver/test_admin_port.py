@@ -159,7 +159,7 @@ async def test_a_connection_that_sends_no_request_is_closed_after_a_timeout(tmp_
         writer.close()
 
 
-async def test_too_many_callers_with_calls_are_refused_until_one_leaves(tmp_path: Path) -> None:
+async def test_connections_beyond_the_admin_ports_limit_are_refused_until_one_closes(tmp_path: Path) -> None:
     async with serving(tmp_path, PortLimits(settled=2)) as port:
         watching = []
         for _ in range(2):
@@ -178,9 +178,9 @@ async def test_too_many_callers_with_calls_are_refused_until_one_leaves(tmp_path
 # --- heads ---
 
 
-def passed(stream: bytes, size: int) -> bytes:
+def forwarded_bytes(stream: bytes, size: int) -> bytes:
     heads = RequestHeads()
-    out = b"".join(heads.passable(stream[at : at + size]) for at in range(0, len(stream), size))
+    out = b"".join(heads.feed(stream[at : at + size]) for at in range(0, len(stream), size))
     assert heads.begun
     return out
 
@@ -197,7 +197,7 @@ def test_good_requests_pass_unchanged_in_pieces_of_every_size(size: int) -> None
         frame(DATA, 1, b""),
     ]
     stream = PREFACE + SETTINGS + b"".join(parts)
-    assert passed(stream, size) == stream
+    assert forwarded_bytes(stream, size) == stream
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_good_requests_pass_unchanged_in_pieces_of_every_size(size: int) -> None
 def test_malformed_request_headers_are_refused(sent: bytes) -> None:
     heads = RequestHeads()
     with pytest.raises(BadHead):
-        heads.passable(sent)
+        heads.feed(sent)
 
 
 async def test_the_admin_port_accepts_binary_metadata(tmp_path: Path) -> None:

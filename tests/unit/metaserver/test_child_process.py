@@ -1,4 +1,4 @@
-"""Child processes of the server: their output, their exit, and that no server code runs in a fork to start them."""
+"""Child processes of the server: their output and exit status. Starting one must not run the server's fork handlers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_a_child_process_reports_its_output_last_error_and_exit_code() -> 
         while piece := await process.read(1 << 16):
             output += piece
         assert output == b"a" * 100_000
-        assert await process.complaint() == "two"
+        assert await process.last_error_line() == "two"
         assert await process.wait() == 3
         assert await process.wait() == 3
 

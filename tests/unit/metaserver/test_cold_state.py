@@ -25,7 +25,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import DEADLINE_S, Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy_site import Site
-from tests.unit.metaserver.raft_nodes import digests, grown
+from tests.unit.metaserver.raft_nodes import digests, grown_cluster
 
 in_loop = pytest.mark.asyncio(loop_scope="session")
 DIRECTORIES, FILES = 12, 300
@@ -73,7 +73,7 @@ def _stays_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def cold(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
+async def cold_server(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
     """Run a server with a cold state. Yield its harness, a peer, and the inode numbers of the directories.
 
     Only the first directory has been read.
@@ -157,7 +157,7 @@ def test_a_nonblocking_read_never_waits_for_the_disk(tmp_path: Path) -> None:
 
 @in_loop
 async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path, disk: Disk) -> None:
-    async with cold(tmp_path) as (harness, peer, directories):
+    async with cold_server(tmp_path) as (harness, peer, directories):
         disk.running.clear()
         waiting = asyncio.ensure_future(peer.lookup(b"f0000150", directories[5]))
         before = disk.reads
@@ -171,7 +171,7 @@ async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path,
 
 @in_loop
 async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: Disk) -> None:
-    async with cold(tmp_path) as (_, peer, directories):
+    async with cold_server(tmp_path) as (_, peer, directories):
         readdir = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
         assert not (await peer.read(readdir=readdir())).errno
         before = disk.reads
@@ -182,7 +182,7 @@ async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: D
 
 @in_loop
 async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> None:
-    async with cold(tmp_path) as (harness, peer, directories):
+    async with cold_server(tmp_path) as (harness, peer, directories):
         peers, request = [peer, await harness.peer()], pb.ReadDir(ino=directories[5], attrs=True)
         disk.running.clear()
         before = disk.reads
@@ -197,7 +197,7 @@ async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> 
 @pytest.mark.full
 @in_loop
 async def test_page_faults_happen_in_prefetch_threads_and_not_in_the_loop(tmp_path: Path) -> None:
-    async with cold(tmp_path) as (harness, peer, directories):
+    async with cold_server(tmp_path) as (harness, peer, directories):
 
         async def use(parent: int) -> None:
             ino = ino_of(await peer.lookup(b"f0000151", parent))
@@ -220,7 +220,7 @@ async def test_page_faults_happen_in_prefetch_threads_and_not_in_the_loop(tmp_pa
 
 @in_loop
 async def test_a_change_is_not_overtaken_while_it_waits_for_the_disk(tmp_path: Path, disk: Disk) -> None:
-    async with cold(tmp_path) as (harness, peer, directories):
+    async with cold_server(tmp_path) as (harness, peer, directories):
         other, before = await harness.peer(), disk.reads
         disk.running.clear()
         move = pb.Rename(parent=directories[5], name=b"f0000150", parent2=peer.root, name2=b"moved")
@@ -238,7 +238,7 @@ async def test_a_change_is_not_overtaken_while_it_waits_for_the_disk(tmp_path: P
 async def test_an_entry_that_waits_for_the_disk_is_never_partly_visible(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cold(tmp_path) as (harness, peer, directories):
+    async with cold_server(tmp_path) as (harness, peer, directories):
         assert not (await peer.create(b"first")).errno
         monkeypatch.setattr(cold_requests, "_PROBES", {})  # so the applier meets the cold page
         store, before = harness.server.store, disk.reads
@@ -262,7 +262,7 @@ async def test_an_entry_that_waits_for_the_disk_is_never_partly_visible(
 async def test_replicas_agree_whichever_node_had_to_wait_for_its_disk(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with grown(tmp_path, ("n1", "n2")) as nodes:
+    async with grown_cluster(tmp_path, ("n1", "n2")) as nodes:
         for cold_node in nodes:
 
             def attempt(self: Prefetcher, work: Callable[[], object]) -> None:

@@ -67,7 +67,7 @@ async def test_a_crowded_proxy_waits_for_its_link_before_it_redirects_its_mounts
 
 def test_the_late_attach_of_a_killed_process_does_not_end_its_successor() -> None:
     """A proxy without a leader cannot refuse that attach."""
-    Stream.make_way(stream := Mock(process=9), 7)
+    Stream.end_as_replaced(stream := Mock(process=9), 7)
     stream.end.assert_called_once_with(REPLACED)
 
 
@@ -76,5 +76,5 @@ def test_a_mount_that_a_proxy_has_accepted_without_a_leader_keeps_its_session_al
     proxied = ProxiedSession(proxy, session, None, None)
     for now_s in (0.0, 10.0, 20.0):
         session.last_contact_s = now_s
-        proxied.hear(pb.ClientFrame())
+        proxied.on_client_frame(pb.ClientFrame())
     assert proxy.link.get().alive.add.call_count == 2

@@ -18,7 +18,7 @@ import pytest
 
 from keelfs.client.session.dialer import NotFound
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
-from keelfs.client.session.redial import Doubt, Pulse
+from keelfs.client.session.redial import LivenessAction, Pulse
 from keelfs.client.volume_url import Address
 from keelfs.core import reads
 from keelfs.metaserver.config import ServerConfig
@@ -319,7 +319,9 @@ async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkey
 
 async def test_a_client_detects_a_crowd_and_waits_longer_before_probing() -> None:
     pulse = Pulse()
-    assert [Doubt.PROBE in pulse.tick(at, 0, waiting=True, patience_s=1.0) for at in range(1, 5)] == [False] * 3 + [True]
+    assert [LivenessAction.PROBE in pulse.tick(at, 0, waiting=True, probe_delay_s=1.0) for at in range(1, 5)] == [False] * 3 + [
+        True
+    ]
     leader, other, lost = Address("a", 1), Address("b", 1), partial(StreamEnded, StreamEnd.LOST, "")
     answers = (lost(verdict=True, hint=leader), lost(reset=True), lost(pending=True), lost())
     assert [NotFound([(leader, lost(pending=True)), (other, answer)]).is_crowded for answer in answers] == [

@@ -43,7 +43,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def await_verdict(site: Harness, words: str, *, present: bool = True) -> None:
     def text() -> str:
-        verdict = health.judge(cluster_view.look([site.admin], admin))
+        verdict = health.judge(cluster_view.query_group([site.admin], admin))
         return "\n".join(str(finding) for finding in (*verdict.problems, *verdict.warnings))
 
     await asyncio.to_thread(wait_for, lambda: (words in text()) == present, words, every_s=0.05)
@@ -63,7 +63,7 @@ async def take_ownership(site: Harness, name: str) -> None:
 async def test_a_hanging_disk_is_reported_until_it_recovers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     recovered, sync = threading.Event(), os.fdatasync
     async with serving(tmp_path, volume=False) as site:
-        await until(lambda: site.server.resources.vitals.described().index_due == site.server.store.index_applied > 0)
+        await until(lambda: site.server.resources.vitals.evidence().index_due == site.server.store.index_applied > 0)
         monkeypatch.setattr(os, "fdatasync", lambda descriptor: recovered.wait(60) and sync(descriptor))
         try:
             await await_verdict(site, "hangs: a write has been waiting")

@@ -62,7 +62,7 @@ async def take_ownership(site: Harness) -> None:
 
 
 @asynccontextmanager
-async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
+async def original_server(home: Path, **config: Any) -> AsyncIterator[Harness]:
     """A server with a volume that owns its store."""
     (home / "objects").mkdir()
     async with serving(home / "first", volume=False, **config) as site:
@@ -115,7 +115,7 @@ async def test_the_test_harness_ignores_the_certificate_note_of_an_earlier_serve
 
 @pytest.mark.full
 async def test_restored_and_recovered_clusters_never_allocate_the_same_number(tmp_path: Path) -> None:
-    async with original(tmp_path) as site:
+    async with original_server(tmp_path) as site:
         await site.peer()
         await save(site, tmp_path / "monday")
         used = [await numbers(site)]
@@ -124,7 +124,7 @@ async def test_restored_and_recovered_clusters_never_allocate_the_same_number(tm
             assert not (await ask(site, lambda client: client.status())).sessions  # their allocated numbers may have been used
             used.append(await numbers(site))
     clone_disk(tmp_path / "b", tmp_path / "survivor")
-    await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
+    await asyncio.to_thread(node_directory.recover_alone, tmp_path / "survivor")
     for name in ("b", "survivor"):
         async with node(tmp_path / name) as site:
             used.append(await numbers(site))
@@ -136,7 +136,7 @@ async def test_an_adoption_skips_the_former_owners_numbers_even_without_randomne
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distances, "spread", lambda: 0)
-    async with original(tmp_path) as site:
+    async with original_server(tmp_path) as site:
         await save(site, tmp_path / "monday")
         firsts = [(await numbers(site))[0]]
     for name in "abc":
@@ -147,7 +147,7 @@ async def test_an_adoption_skips_the_former_owners_numbers_even_without_randomne
 
 
 async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
-    async with original(tmp_path):
+    async with original_server(tmp_path):
         pass
     clone_disk(tmp_path / "first", tmp_path / "copy")
     firsts = []
@@ -169,12 +169,12 @@ async def is_refused(peer: Peer) -> bool:
 
 
 async def problems(site: Harness) -> str:
-    view = await asyncio.to_thread(cluster_view.look, [site.admin], admin)
+    view = await asyncio.to_thread(cluster_view.query_group, [site.admin], admin)
     return "\n".join(problem.text for problem in judge(view).problems)
 
 
 async def test_a_volume_is_read_only_while_another_cluster_owns_its_store(tmp_path: Path) -> None:
-    async with original(tmp_path, buckets=BucketKeys()) as site:
+    async with original_server(tmp_path, buckets=BucketKeys()) as site:
         await site.make_volume("other")
         peer, neighbor = await site.peer(), await site.peer(volume="other")
         await peer.create(b"kept")
@@ -198,7 +198,7 @@ async def test_a_missing_or_garbled_ownership_record_does_not_block_writes(
 ) -> None:
     checks, owners = [], BucketKeys.of_volume
     monkeypatch.setattr(BucketKeys, "of_volume", lambda *arguments: checks.append(0) or owners(*arguments))
-    async with original(tmp_path, buckets=BucketKeys()) as site:
+    async with original_server(tmp_path, buckets=BucketKeys()) as site:
         if damage == "gone":
             shutil.rmtree(tmp_path / "objects")
         else:
@@ -216,7 +216,7 @@ def test_ownership_is_not_read_from_the_previous_store_during_an_outage(tmp_path
 
 
 async def test_a_false_ownership_report_blocks_only_the_reporting_session(tmp_path: Path) -> None:
-    async with original(tmp_path) as site:
+    async with original_server(tmp_path) as site:
         liar, innocent = await site.peer(), await site.peer()
         await liar.read(report_owner=pb.StoreOwner(cluster="other", name="vol"))
         assert await is_refused(liar)
@@ -236,14 +236,14 @@ async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path
     async def cannot_write() -> bool:
         return not await can_write()
 
-    async with original(tmp_path) as site:
+    async with original_server(tmp_path) as site:
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.listen}/vol"), "test")
         with closing(VolumeStore(meta.settings)) as store:
             watch = asyncio.create_task(owner_watch.watch_owner(meta, store, "vol"))
             try:
                 adopt(tmp_path)
                 await until(cannot_write)
-                verdict = judge(await asyncio.to_thread(cluster_view.look, [site.admin], admin))
+                verdict = judge(await asyncio.to_thread(cluster_view.query_group, [site.admin], admin))
                 assert f"reported by session {meta.session_id}" in str(verdict.warnings)
                 assert "its store belongs" not in str(verdict.problems), "a tenant must not be able to degrade the verdict"
                 await take_ownership(site)

@@ -21,7 +21,7 @@ from keelfs.protos import admin_pb2, raft_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.raft_nodes import digests, grown
+from tests.unit.metaserver.raft_nodes import digests, grown_cluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -47,7 +47,7 @@ async def refusal(directory: Path) -> str:
 @pytest.mark.full
 async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
 
         async def answer() -> str:
             return next(iter([await finalize(node.harness) for node in nodes if node.leads]), "")

@@ -85,7 +85,7 @@ class FakeService:
         self.leave_count += 1
 
 
-class Raw:
+class RawConnection:
     """A connection that sends arbitrary bytes, and parses the frames that it receives."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -129,15 +129,15 @@ class Port:
         self.service = service
         self.listener = listener
         self.host, self.port = address
-        self._raws: list[Raw] = []
+        self._raws: list[RawConnection] = []
 
-    async def raw(self, data: bytes = b"", tls: ssl.SSLContext | None = None) -> Raw:
-        raw = Raw(*await asyncio.open_connection(self.host, self.port, ssl=tls, limit=1 << 24))
+    async def raw(self, data: bytes = b"", tls: ssl.SSLContext | None = None) -> RawConnection:
+        raw = RawConnection(*await asyncio.open_connection(self.host, self.port, ssl=tls, limit=1 << 24))
         self._raws.append(raw)
         raw.send(data)
         return raw
 
-    async def attached(self) -> Raw:
+    async def attached(self) -> RawConnection:
         raw = await self.raw(MAGIC + ATTACH)
         frame = await raw.next()
         assert frame is not None
@@ -163,7 +163,7 @@ async def listening(limits: PortLimits | None = None, tls: ssl.SSLContext | None
         await port.close()
 
 
-def ask(*numbers: int, data: bytes = b"") -> bytes:
+def request_frame(*numbers: int, data: bytes = b"") -> bytes:
     requests = [pb.Request(id=number, setxattr=pb.SetXattr(value=data)).SerializeToString() for number in numbers]
     return framed(pb.ClientFrame(requests=requests).SerializeToString())
 
@@ -173,7 +173,7 @@ def ask(*numbers: int, data: bytes = b"") -> bytes:
 
 async def test_frames_are_reassembled_from_pieces_of_any_size() -> None:
     async with listening() as port:
-        stream = MAGIC + ATTACH + ask(1) + PING + ask(2, 3) + ask(4, data=bytes(300_000))
+        stream = MAGIC + ATTACH + request_frame(1) + PING + request_frame(2, 3) + request_frame(4, data=bytes(300_000))
         for size in (1, 3, 7, 100_000):
             raw = await port.raw()
             for at in range(0, min(len(stream), 400 * size), size):
@@ -197,7 +197,7 @@ async def test_frames_are_reassembled_from_pieces_of_any_size() -> None:
 async def test_answers_from_one_loop_iteration_share_a_frame() -> None:
     async with listening() as port:
         raw = await port.attached()
-        raw.send(ask(1) + ask(2) + ask(3))
+        raw.send(request_frame(1) + request_frame(2) + request_frame(3))
         frame = await raw.next()
         assert frame is not None
         assert [response.id for response in frame.responses] == [1, 2, 3]
@@ -243,8 +243,8 @@ async def test_a_detach_ends_the_stream_without_an_error() -> None:
 async def test_frames_sent_before_the_answer_to_attach_are_kept_in_order() -> None:
     async with listening() as port:
         port.service.gate = asyncio.Event()
-        raw = await port.raw(MAGIC + ATTACH + ask(1) + ask(2))
-        raw.send(ask(3))
+        raw = await port.raw(MAGIC + ATTACH + request_frame(1) + request_frame(2))
+        raw.send(request_frame(3))
         await asyncio.sleep(0)
         port.service.gate.set()
         await raw.next()
@@ -274,7 +274,7 @@ async def test_while_the_service_is_busy_nothing_more_is_read() -> None:
     async with listening() as port:
         raw = await port.attached()
         port.service.full = True
-        chunk = ask(9, data=bytes(1 << 20))
+        chunk = request_frame(9, data=bytes(1 << 20))
         for _ in range(64):
             raw.send(chunk)
         await until(lambda: port.service.received, "the first frame")
@@ -343,7 +343,7 @@ async def test_garbage_is_answered_and_the_connection_closed(garbage: bytes) -> 
         end = await (await port.raw(garbage)).end()
         assert end.reason in ("bad-frame", "failed")
         assert end.detail
-        good.send(ask(5))
+        good.send(request_frame(5))
         assert (await good.next()) is not None
 
 
@@ -351,7 +351,7 @@ async def test_garbage_is_answered_and_the_connection_closed(garbage: bytes) -> 
 async def test_a_length_beyond_the_limit_ends_a_stream_before_anything_is_allocated(size: int) -> None:
     async with listening() as port:
         raw = await port.attached()
-        raw.send(ask(1) + size.to_bytes(4, "big") + b"the beginning")
+        raw.send(request_frame(1) + size.to_bytes(4, "big") + b"the beginning")
         frame = await raw.next()
         assert frame is not None
         assert frame.responses or frame.HasField("end")
@@ -364,8 +364,8 @@ async def test_a_length_beyond_the_limit_ends_a_stream_before_anything_is_alloca
 async def test_a_frame_of_the_maximum_size_is_accepted() -> None:
     async with listening() as port:
         raw = await port.attached()
-        filler = bytes((8 << 20) - len(ask(1, data=bytes(7 << 20))) + (7 << 20) + 4)
-        frame = ask(1, data=filler)
+        filler = bytes((8 << 20) - len(request_frame(1, data=bytes(7 << 20))) + (7 << 20) + 4)
+        frame = request_frame(1, data=filler)
         assert len(frame) == (8 << 20) + 4
         raw.send(frame)
         answer = await raw.next()
@@ -413,7 +413,7 @@ async def test_the_opening_timeout_does_not_apply_to_an_attached_stream() -> Non
     async with listening(PortLimits(opening_s=1.0)) as port:
         raw = await port.attached()
         await let_pass_async(1.2, "longer than an opening may take")
-        raw.send(ask(1))
+        raw.send(request_frame(1))
         assert (await raw.next()) is not None
 
 
@@ -514,7 +514,7 @@ def contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 async def test_a_stream_works_over_tls(certificates: Path) -> None:
     server, client = contexts(certificates)
     async with listening(tls=server) as port:
-        raw = await port.raw(MAGIC + ATTACH + ask(1), tls=client)
+        raw = await port.raw(MAGIC + ATTACH + request_frame(1), tls=client)
         assert (await raw.next()) is not None
         answer = await raw.next()
         assert answer is not None

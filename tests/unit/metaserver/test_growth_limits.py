@@ -11,7 +11,7 @@ from keelfs.metaserver.lease import growth
 from keelfs.protos import meta_pb2 as pb
 
 
-def test_a_refused_step_leaves_no_charge_on_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refused_commit_is_not_charged_to_the_sessions_growth_window(monkeypatch: pytest.MonkeyPatch) -> None:
     table = MagicMock()
     table.headroom.reserved.return_value = table.headroom.displaced.return_value = set()
     table.headroom.is_taken_by_snapshots.return_value = False

@@ -38,7 +38,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def take_invalidations(mounts: Sequence[Mount]) -> int:
     """Count the invalidations since the last call."""
     await asyncio.gather(*(mount.read(confirm=pb.Confirm()) for mount in mounts))
-    count = sum(len(mount.told(kind)) for mount in mounts for kind in ("inval_entry", "inval_inode", "watch_ended"))
+    count = sum(len(mount.notifications(kind)) for mount in mounts for kind in ("inval_entry", "inval_inode", "watch_ended"))
     for mount in mounts:
         mount.notes.clear()
     return count
@@ -102,7 +102,7 @@ async def test_a_second_hard_link_notifies_only_the_mounts_that_know_the_file(si
     ino = ino_of(await author.create(b"f", source))
     await reader.read(readdir=pb.ReadDir(ino=source, attrs=True))
     ino_of(await author.change(link=pb.Link(ino=ino, parent=target, name=b"f")))
-    assert [note.ino for note in reader.told("inval_inode")] == [ino]
+    assert [note.ino for note in reader.notifications("inval_inode")] == [ino]
     assert await take_invalidations([stranger]) == 0
 
 
@@ -121,7 +121,7 @@ async def test_a_mount_with_too_many_watches_loses_the_oldest_and_delays_no_othe
         unseen, *walked = [await author.mkdir(b"%d" % number) for number in range(20)]
         for ino in walked:
             await walker.read(readdir=pb.ReadDir(ino=ino))
-        assert [note.ino for note in walker.told("watch_ended")] == walked[:-4]
+        assert [note.ino for note in walker.notifications("watch_ended")] == walked[:-4]
         await take_invalidations([walker])
         walker.frozen = True
         for directory in (unseen, walked[0]):
@@ -161,7 +161,7 @@ async def test_no_mount_sees_a_new_file_while_another_still_caches_its_absence(
     missing.frozen = True
     creating = asyncio.ensure_future(author.create(b"marker"))
     for mount in (seeing, missing):
-        await mount.until(lambda mount=mount: mount.told("inval_entry"))
+        await mount.until(lambda mount=mount: mount.notifications("inval_entry"))
     await assert_waits(missing, seeing, REVEALING[call](seeing))
     await creating
 
@@ -174,9 +174,9 @@ async def test_a_change_waits_for_a_mount_that_has_not_acknowledged_the_end_of_i
     reader.frozen = True
     for ino in others:  # a change of size is answered at once
         await author.change(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=1))
-    await reader.until(lambda: reader.told("watch_ended"))
+    await reader.until(lambda: reader.notifications("watch_ended"))
     await assert_waits(reader, author, author.change(setattr=pb.SetAttr(ino=last, valid=FATTR_MODE, mode=0o600)))
-    assert last not in [note.ino for note in reader.told("inval_inode")]
+    assert last not in [note.ino for note in reader.notifications("inval_inode")]
 
 
 async def test_response_times_do_not_reveal_a_change_in_another_volume(site: Site) -> None:
@@ -189,7 +189,7 @@ async def test_response_times_do_not_reveal_a_change_in_another_volume(site: Sit
     await reader.lookup(b"secret")
     reader.frozen = True
     creating = asyncio.ensure_future(author.create(b"secret"))
-    await reader.until(lambda: reader.told("inval_entry"))
+    await reader.until(lambda: reader.notifications("inval_entry"))
     for call in (spy.lookup, spy.unlink):
         assert (await call(b"secret", author.root)).errno == errno.ENOENT
     reader.thaw()

@@ -140,7 +140,7 @@ async def test_a_state_reader_process_exits_before_the_state_fills_the_disk(laye
         assert await child.read(1)
         await rewrite(layered, 1)
         assert await asyncio.wait_for(child.wait(), 60) == 1
-        assert "disk fills up" in await child.complaint()
+        assert "disk fills up" in await child.last_error_line()
 
 
 async def test_a_stalled_copy_is_aborted_before_the_state_fills_the_disk(

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 class Holder(Peer):
-    """A mount that answers a REPORT recall at once, and returns directories only when the test sends them."""
+    """A mount that answers a REPORT recall at once, but leaves it to the test to return recalled leases."""
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
         super().frame(frame)
@@ -25,7 +25,7 @@ class Holder(Peer):
             assert self._stream is not None
             self._stream.write(meta_pb2.ClientFrame(reported=True).SerializeToString())
 
-    def wanted(self) -> list[int]:
+    def recalled(self) -> list[int]:
         return [target for note in self.notes if (target := recalls.target_of(note.recall))]
 
 
@@ -35,7 +35,7 @@ async def leasing(tmp_path: Path) -> AsyncIterator[tuple[Harness, Any, Holder]]:
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         leader_state = harness.server.leader_state
         assert leader_state is not None
-        await leader_state.limit_survey.look()
+        await leader_state.limit_survey.run_once()
         holder = Holder(harness.listen)
         try:
             yield harness, stub, await holder.attach(client="host:/mnt", acknowledges=True, leases=True)
@@ -55,7 +55,7 @@ async def test_inode_info_names_the_holder_and_recalls_nothing(tmp_path: Path) -
         for path, expected in ((b"d", leased), (b"d/f", leased), (b"free", free), (b"", free)):
             info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=path))
             assert (info.leased_to, info.leased_directory) == expected, path
-        assert not holder.wanted()
+        assert not holder.recalled()
 
 
 async def test_status_counts_leases_and_names_the_slowest_holder(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ async def test_status_counts_leases_and_names_the_slowest_holder(tmp_path: Path)
         assert (status.directories_leased, status.leases_recalled, status.slowest_recall_client) == (2, 0, "")
         other = await harness.peer()
         await other.send_requests(meta_pb2.Request(id=1, lookup=meta_pb2.Lookup(parent=other.root, name=b"d")))
-        await holder.until(holder.wanted)
+        await holder.until(holder.recalled)
         await holder.send(meta_pb2.ClientFrame(returned=[first]))
         await other.until(lambda: "r1" in other.order)
         status = await stub.Status(admin_pb2.StatusRequest())

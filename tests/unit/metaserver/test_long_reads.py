@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from keelfs.admin.stores.garbage import needed
+from keelfs.admin.stores.garbage import collect_needed
 from keelfs.core import entry as e
 from keelfs.core import paging
 from keelfs.core.snapshots import catalog
@@ -70,7 +70,7 @@ def test_slices_in_use_switches_to_newer_states_and_misses_no_slice(
     world.do(e.SetAttr(files[3], e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, e.ROOT))
     changes = dict.fromkeys(before.keys() - world.txn.data.keys()) | dict(world.txn.data.items() - before.items())
     store.write(changes, world.index, store.digest)
-    in_use = needed([first_piece, *pieces])
+    in_use = collect_needed([first_piece, *pieces])
     assert store.index == world.index
     assert [in_use.kind(first + at) for at in range(3)] == [
         ObjectKind.LIVE,

@@ -38,6 +38,7 @@ class Scene(Bench):
         return parent
 
     async def spread(self, count):
+        """Create a file with a hard link in each of `count` new directories. Return the file and the directories."""
         root = self.volume.root
         places = await self.do(*[ops.MkDir(root, b"%d" % number, 0o755, 0, ROOT) for number in range(count)])
         [file] = await self.do(ops.Create(places[0], b"f", 0o644, 0, True, ROOT))
@@ -138,7 +139,7 @@ async def test_the_work_estimate_of_an_unlink_step_includes_the_remaining_link(s
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
-        return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", entry, ()) for entry in sources]))
+        return list(follower.group_into_entries(scene.store, [ops.MirrorRecord(0, b"", b"x", entry, ()) for entry in sources]))
 
     assert len(entries(scene.volume.root)) == 1
     assert max(map(len, entries(await scene.chain(scene.volume.root, 400)))) < 10
@@ -158,7 +159,7 @@ async def test_a_file_in_thousands_of_directories_is_handled_in_bounded_steps(sc
     await scene.do(ops.Fallocate(file, 0, 0, 1))
     assert store.get(keys.backlog(file)) is not None
     assert HeadroomKeeper(store).scope(volume.id, places) == ()
-    assert tree_removal.among(store, volume.id, [file]) == []
+    assert tree_removal.detached_among(store, volume.id, [file]) == []
 
     subtree = Subtree(store, Grant("team", Role.MOUNT, "vol", b"x"), reads.getattr(store, places[-1]))
     inode = reads.getattr(store, file)

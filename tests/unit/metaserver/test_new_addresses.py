@@ -22,7 +22,7 @@ from keelfs.api.options import config_of
 from keelfs.base.errors import ClientError
 from keelfs.base.mount_table import FS_TYPE, MountedAt
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.node_note import NodeNote, Whereabouts, addresses_for_commands
+from keelfs.client.session.node_note import ClusterAddresses, NodeNote, addresses_for_commands
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl, parse_address
@@ -36,10 +36,10 @@ from keelfs.raft import membership
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Addresses, Member
 from keelfs.raft.offline.founding import join_cluster
-from tests.kit.servers.mirrored import copied, equal, mirror_stub
+from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.raft_nodes import Node, add_voter, digests, grown
+from tests.unit.metaserver.raft_nodes import Node, add_voter, digests, grown_cluster
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
@@ -69,7 +69,7 @@ async def test_one_moved_node_rejoins_by_itself_but_moving_all_needs_reconnect(t
     def connect(address):
         return contextlib.closing(AdminClient(address, 10.0, tls=files_of_admin(tmp_path)))
 
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         await nodes[2].stop()
         set_addresses(nodes[2])
         await nodes[2].start()
@@ -85,7 +85,7 @@ async def test_one_moved_node_rejoins_by_itself_but_moving_all_needs_reconnect(t
         for node in nodes:
             await node.start()
         addresses = [node.admin for node in nodes]
-        problems = judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
+        problems = judge(await asyncio.to_thread(cluster_view.query_group, addresses, connect)).problems
         assert [problem.kind for problem in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
         assert {problem.advice for problem in problems} == {
             f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"
@@ -102,8 +102,8 @@ async def test_one_moved_node_rejoins_by_itself_but_moving_all_needs_reconnect(t
 
 @pytest.mark.full
 async def test_a_mount_and_a_mirror_survive_the_replacement_of_all_their_nodes(tmp_path):
-    async with grown(tmp_path, ("n1", "n2")) as (old, new), contextlib.AsyncExitStack() as stack:
-        copied(old.harness, tmp_path / "mirror")
+    async with grown_cluster(tmp_path, ("n1", "n2")) as (old, new), contextlib.AsyncExitStack() as stack:
+        create_mirror_data(old.harness, tmp_path / "mirror")
         copy = await stack.enter_async_context(serving(tmp_path / "mirror", volume=False, tls=new.tls))
         url, tls = VolumeUrl.parse(f"keel://{old.listen}/vol"), files_of_admin(tmp_path).context()
         note = NodeNote(tmp_path / "state/note.json", url)
@@ -132,7 +132,7 @@ async def test_a_gateway_and_the_python_api_survive_the_replacement_of_all_nodes
     files = files_of_admin(tmp_path)
     options = {"tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key, "cache_size": 0}
     monkeypatch.setattr(gateway, "settings", lambda: Settings(tls_ca=str(files.ca)))
-    async with grown(tmp_path, ("n1",)) as nodes, contextlib.AsyncExitStack() as stack:
+    async with grown_cluster(tmp_path, ("n1",)) as nodes, contextlib.AsyncExitStack() as stack:
         old, new = nodes[0], Node(tmp_path, tmp_path / "certs", "n2")
         nodes.append(new)
         (tmp_path / "objects").mkdir()
@@ -164,7 +164,7 @@ async def test_a_gateway_and_the_python_api_survive_the_replacement_of_all_nodes
         assert await tree.find((b"deeper",))
 
 
-async def test_a_mount_uses_new_addresses_from_its_node_note_but_no_other_cluster(tmp_path):
+async def test_a_mount_uses_new_addresses_from_its_node_note_but_rejects_another_cluster(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         stranger = await stack.enter_async_context(serving(tmp_path / "stranger"))
         async with serving(tmp_path / "home") as before:
@@ -175,7 +175,7 @@ async def test_a_mount_uses_new_addresses_from_its_node_note_but_no_other_cluste
             session, (cluster, *_) = running.session_id, await until(lambda: note.read().nodes and note.read())
 
         other = NodeNote(tmp_path / "other.json", url)
-        other.keep(Whereabouts(cluster, (stranger.listen,)))
+        other.keep(ClusterAddresses(cluster, (stranger.listen,)))
         await until(lambda: other.read().nodes)
         with pytest.raises(ClientError, match="another cluster has this address"):
             await MetaClient.connect(url, "misled", access=ConnectionSecurity(note=other), timeouts=Timeouts(election_s=0))
@@ -190,12 +190,12 @@ async def test_a_mount_uses_new_addresses_from_its_node_note_but_no_other_cluste
 @pytest.mark.parametrize("text", ["", "[]", '{"nodes": "a"}', '{"url": "keel://b:1/v", "cluster": "c", "nodes": ["a"]}'])
 async def test_a_node_note_that_is_damaged_or_for_another_url_is_ignored(tmp_path, text):
     (tmp_path / "note").write_text(text)
-    assert NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v")).read() == Whereabouts()
+    assert NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v")).read() == ClusterAddresses()
 
 
-async def test_mirror_follow_accepts_the_sources_new_address_but_no_other_cluster(tmp_path):
+async def test_mirror_follow_accepts_the_sources_new_address_but_rejects_another_cluster(tmp_path):
     async with serving(tmp_path / "home") as before:
-        copied(before, tmp_path / "mirror")
+        create_mirror_data(before, tmp_path / "mirror")
     async with (
         serving(tmp_path / "home", volume=False) as source,
         serving(tmp_path / "stranger") as stranger,
@@ -230,7 +230,7 @@ async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
     note = NodeNote(tmp_path / "note", url)
     mounted.MountRecord(tmp_path / "mnt").write(str(url), ConnectionSecurity(note=note))
     servers = addresses_for_commands(url.addresses, [*map(parse_address, nodes.split())], parse_address(current), shift)
-    note.keep(Whereabouts("cluster", (), servers))
+    note.keep(ClusterAddresses("cluster", (), servers))
     await until(note.path.exists)
     for mount in table:
         assert " ".join(map(str, target.volume_of(mount.path).addresses)) == expected
@@ -240,7 +240,7 @@ async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
 async def test_a_node_note_that_another_user_may_have_written_is_ignored(tmp_path, monkeypatch, flaw):
     """After `sudo -E`, root's note is in the home directory of a plain user."""
     note = NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v"))
-    note.keep(Whereabouts("cluster", ("b:1",), ("b:1",)))
+    note.keep(ClusterAddresses("cluster", ("b:1",), ("b:1",)))
     await until(lambda: note.read().nodes)
     if flaw == "owner":
         os.chown(note.path, os.geteuid() or 1002, -1)
@@ -252,4 +252,4 @@ async def test_a_node_note_that_another_user_may_have_written_is_ignored(tmp_pat
     else:
         note.path.unlink()
         os.mkfifo(note.path, 0o600)
-    assert note.read() == Whereabouts()
+    assert note.read() == ClusterAddresses()

@@ -92,7 +92,7 @@ def test_mount_time_trails_the_leader_and_goes_back_only_for_a_correction() -> N
     ],
 )
 def test_health_names_the_nodes_whose_clocks_differ_from_most(ahead_s: dict[str, float], named: list[str]) -> None:
-    assert [finding.subject for finding in clocks.wrong(ahead_s)] == named
+    assert [finding.subject for finding in clocks.skew_problems(ahead_s)] == named
 
 
 def test_health_warns_of_a_clock_jump() -> None:
@@ -101,5 +101,5 @@ def test_health_warns_of_a_clock_jump() -> None:
 
 
 def test_clock_warnings_call_an_unnamed_node_the_server() -> None:
-    findings = clocks.wrong({"": 9e4}) + clocks.jumps([StatusReply(clock_jump_s=90_000)])
+    findings = clocks.skew_problems({"": 9e4}) + clocks.jumps([StatusReply(clock_jump_s=90_000)])
     assert [finding.text.startswith("the clock of the server ") for finding in findings] == [True, True]

@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.client.session import receiver
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.redial import STALL_TICKS, Doubt, Pulse
+from keelfs.client.session.redial import STALL_TICKS, LivenessAction, Pulse
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.metaserver.leader.leader_role import LeaderRole
 from keelfs.metaserver.session.outbox import Outbox
@@ -78,7 +78,7 @@ async def test_a_client_looks_for_no_other_leader_while_it_gets_renewals(tmp_pat
         relieved.set()
         await reading
         await client.close()
-    assert set(doubts) == {Doubt.NONE}
+    assert set(doubts) == {LivenessAction.NONE}
 
 
 @pytest.mark.parametrize("allowance", [ALONE, UNLIMITED])

@@ -241,10 +241,10 @@ async def test_status_lists_the_accounts_above_a_soft_limit(tmp_path, monkeypatc
         await write(peer, b"f", 4096, folder)
         leader_state = harness.server.leader_state
         survey = leader_state.limit_survey
-        await survey.look()
+        await survey.run_once()
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         await write(peer, b"g", 1, folder)
-        await survey.look()
+        await survey.run_once()
         (exceeded,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         assert (exceeded.volume, exceeded.path, exceeded.bytes_used) == ("vol", "/d", 8192)
         assert 900 < exceeded.grace_left_s <= 1000
@@ -299,7 +299,7 @@ async def test_clients_are_notified_when_the_last_byte_limit_is_removed(tmp_path
         for more, limited in (({"inodes": 7}, None), ({"bytes": 1 << 20}, True), ({"bytes": 0}, False)):
             peer.notes.clear()
             await stub.SetQuota(admin_pb2.SetQuotaRequest(account=quota_account(kind=1, number=5), **more))
-            await survey.look()
+            await survey.run_once()
             await peer.create(b"f")  # its answer follows any pending notifications
             announced = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
             assert (announced[-1] if announced else None) is limited

@@ -177,7 +177,7 @@ def test_a_refused_commit_keeps_its_reservation() -> None:
 def test_nothing_is_reserved_without_a_limit_and_limit_changes_are_announced() -> None:
     stage = Stage(limit=0)
     volume = stage.world.volume
-    stage.reservations.no_account_limits_bytes(volume)
+    stage.reservations.record_no_byte_limits(volume)
     assert not stage.reservations.limited(volume)
     assert stage.reserve(0, UNIT) == 0
     assert stage.reservations.held == 0
@@ -185,7 +185,7 @@ def test_nothing_is_reserved_without_a_limit_and_limit_changes_are_announced() -
     stage.set_limit(UNIT)
     stage.set_limit(0)
     assert stage.reservations.limited(volume)  # another account may still have a limit
-    stage.reservations.no_account_limits_bytes(volume)
+    stage.reservations.record_no_byte_limits(volume)
     assert not stage.reservations.limited(volume)
     assert stage.announcements[0] == (volume, True)
     assert stage.announcements[-1] == (volume, False)

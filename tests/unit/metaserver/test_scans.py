@@ -115,7 +115,7 @@ def test_file_ages_in_a_scan_reflect_changes_and_reads(tree):
 
 def test_scan_costs_use_the_price_and_minimum_size_of_each_storage_class(tree):
     tree.fill("d/b", (0, MIB, 1, 0, MIB), (MIB, 4096, 2, 0, 4096))
-    slice_classes.keep(tree.txn, tree.volume, 2, "GLACIER_IR", 1)
+    slice_classes.record_new(tree.txn, tree.volume, 2, "GLACIER_IR", 1)
     assert tree.cells("name", "storage_class", "bytes", "files", "cost", usage=GROUPING_DIRECTORY) == {
         (b".", "STANDARD", 0, 2, 0),
         (b"d", "STANDARD", MIB, 5, 0.023 / 1024),
@@ -142,7 +142,7 @@ def test_each_byte_of_a_shared_slice_counts_once(tree, monkeypatch, pass_owners)
         assert cells == expected | {(b"0", "dead", 30 - len(owners)), (b"0", "trailers", 56)}
 
 
-def test_many_inodes_are_decoded_like_single_ones():
+def test_decoding_inodes_in_bulk_round_trips_and_detects_damage():
     plain = Inode(*range(1, 18))._replace(mode=stat.S_IFREG | 0o7777, rdev=0, next_cookie=0)
     inodes = [plain, plain._replace(flags=8), plain._replace(mode=stat.S_IFCHR, rdev=3, allocated=0)]
     assert codec.decode_inodes([keys.inode(1)] * 3, map(codec.encode_inode, inodes)) == inodes
@@ -155,7 +155,7 @@ def test_many_inodes_are_decoded_like_single_ones():
 def running(monkeypatch):
     """Replace the scan's child process: a search sends 100 large pieces, and any other scan hangs.
 
-    Return the list of the orders that are running.
+    Return a list that has the `ScanOrder` of each running scan.
     """
     orders = []
 

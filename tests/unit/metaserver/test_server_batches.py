@@ -36,35 +36,35 @@ async def journaled(peer: Peer, files: pb.Run) -> pb.Response:
 
 async def test_a_run_invalidates_each_unleased_name_on_other_mounts(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        assert (await site.theirs.lookup(b"new", site.other)).errno == errno.ENOENT
-        files = await batch(site.mine, site.other, site.leased)
-        assert ino_of(await journaled(site.mine, files)) == files_of(files)[1].ino
-        await site.theirs.until(lambda: any(b"new" in note.SerializeToString() for note in site.theirs.notes))
-        assert ino_of(await site.theirs.lookup(b"new", site.other)) == files_of(files)[0].ino
+        assert (await site.rival.lookup(b"new", site.other)).errno == errno.ENOENT
+        files = await batch(site.holder, site.other, site.leased)
+        assert ino_of(await journaled(site.holder, files)) == files_of(files)[1].ino
+        await site.rival.until(lambda: any(b"new" in note.SerializeToString() for note in site.rival.notes))
+        assert ino_of(await site.rival.lookup(b"new", site.other)) == files_of(files)[0].ino
 
 
 async def test_the_author_of_a_run_is_notified_of_later_changes_in_its_directories(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        assert not (await journaled(site.mine, await batch(site.mine, site.other, site.leased))).errno
-        assert not (await site.theirs.unlink(b"new", site.other)).errno
-        assert any(b"new" in note.SerializeToString() for note in site.mine.notes)
+        assert not (await journaled(site.holder, await batch(site.holder, site.other, site.leased))).errno
+        assert not (await site.rival.unlink(b"new", site.other)).errno
+        assert any(b"new" in note.SerializeToString() for note in site.holder.notes)
 
 
 async def test_a_run_recalls_the_lease_on_any_of_its_directories(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        files = await batch(site.theirs, site.other, site.leased, site.theirs.root)
-        assert (await journaled(site.theirs, files)).errno == errno.EAGAIN
-        assert ino_of(await site.theirs.change(run=files)) == files_of(files)[2].ino
-        assert site.mine.recalled == [site.leased]
+        files = await batch(site.rival, site.other, site.leased, site.rival.root)
+        assert (await journaled(site.rival, files)).errno == errno.EAGAIN
+        assert ino_of(await site.rival.change(run=files)) == files_of(files)[2].ino
+        assert site.holder.recalled == [site.leased]
 
 
 async def test_the_changelog_gives_each_file_of_a_run_its_path_and_position(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        files = await batch(site.mine, site.other, site.leased)
+        files = await batch(site.holder, site.other, site.leased)
         files_of(files)[1].chmod = 0o600
-        assert not (await journaled(site.mine, files)).errno
-        assert not (await site.mine.change(seq=site.mine.seq, run=files)).errno
-        assert (await journaled(site.mine, files)).errno
+        assert not (await journaled(site.holder, files)).errno
+        assert not (await site.holder.change(seq=site.holder.seq, run=files)).errno
+        assert (await journaled(site.holder, files)).errno
         async with channel(site.harness.admin, None) as admin:
             watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True, effective_only=True))
             changes = [change async for page in watch for change in page.changes]
@@ -79,7 +79,7 @@ async def test_the_changelog_gives_each_file_of_a_run_its_path_and_position(tmp_
 
 async def test_an_oversized_or_malformed_run_is_refused(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        peer = site.theirs
+        peer = site.rival
         for files in ([pb.CreateFile()] * 257, [pb.CreateFile(name=bytes(2 << 20))]):
             assert (await peer.change(run=run_of_files(files))).errno == errno.E2BIG
         padded = await batch(peer, site.other)
@@ -107,8 +107,8 @@ def run_of_name_changes(parent: int, ino: int) -> pb.Run:
 
 async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        ino = (await site.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
-        assert not (await journaled(site.mine, run_of_name_changes(site.leased, ino))).errno
+        ino = (await site.holder.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
+        assert not (await journaled(site.holder, run_of_name_changes(site.leased, ino))).errno
         leases = site.harness.server.leader_state.leases
         assert [leases.get(ino + n) is not None for n in range(2)] == [True, False]
         async with channel(site.harness.admin, None) as admin:
@@ -125,13 +125,35 @@ async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(t
     ]
 
 
-async def test_other_mounts_are_notified_of_the_last_step_of_a_run(tmp_path: Path) -> None:
+async def test_other_mounts_are_notified_of_every_step_of_a_run(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        assert (await site.theirs.lookup(b"kept", site.other)).errno == errno.ENOENT
-        ino = (await site.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
-        assert ino_of(await site.mine.change(run=run_of_name_changes(site.other, ino))) == ino
+        # Each step has its own directory, because many changes in one directory would end the rival's watch on it.
+        parents = [(await site.rival.mkdir(b"%d" % number))[0] for number in range(5)]
+        await site.rival.create(b"f", parents[2])
+        await site.rival.mkdir(b"e", parents[3])
+        await site.rival.create(b"old", parents[4])
+        ino = (await site.holder.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=2))).first_id
+        steps = [
+            {"mkdir": pb.MkDir(parent=parents[0], name=b"d", mode=0o755, ino=ino)},
+            {"symlink": pb.SymLink(parent=parents[1], name=b"s", target=b"t", ino=ino + 1)},
+            {"unlink": pb.Unlink(parent=parents[2], name=b"f")},
+            {"rmdir": pb.RmDir(parent=parents[3], name=b"e")},
+            {"rename": pb.Rename(parent=parents[4], name=b"old", parent2=parents[4], name2=b"new")},
+        ]
+        assert not (await site.holder.change(run=pb.Run(steps=steps))).errno
+        changed = {*zip(parents, (b"d", b"s", b"f", b"e", b"old"), strict=True), (parents[4], b"new")}
+        await site.rival.until(
+            lambda: changed <= {(note.inval_entry.parent, note.inval_entry.name) for note in site.rival.notes}
+        )
+
+
+async def test_a_directory_that_a_run_creates_outside_a_lease_is_not_leased(tmp_path: Path) -> None:
+    async with scene(tmp_path) as site:
+        assert (await site.rival.lookup(b"kept", site.other)).errno == errno.ENOENT
+        ino = (await site.holder.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
+        assert ino_of(await site.holder.change(run=run_of_name_changes(site.other, ino))) == ino
         assert site.harness.server.leader_state.leases.get(ino) is None
-        await site.theirs.until(lambda: any(b"kept" in note.SerializeToString() for note in site.theirs.notes))
+        await site.rival.until(lambda: any(b"kept" in note.SerializeToString() for note in site.rival.notes))
 
 
 async def test_a_run_refuses_unsupported_steps_and_renames_across_directories(tmp_path: Path) -> None:
@@ -140,10 +162,10 @@ async def test_a_run_refuses_unsupported_steps_and_renames_across_directories(tm
             {},
             {"getattr": pb.GetAttr(ino=site.other)},
             {"create": pb.Create(parent=site.other, name=b"opened")},
-            {"run": await batch(site.theirs, site.other)},
-            {"rename": pb.Rename(parent=site.theirs.root, name=b"other", parent2=site.leased, name2=b"other")},
+            {"run": await batch(site.rival, site.other)},
+            {"rename": pb.Rename(parent=site.rival.root, name=b"other", parent2=site.leased, name2=b"other")},
         ):
-            answer = await site.theirs.change(run=pb.Run(steps=[step]))
+            answer = await site.rival.change(run=pb.Run(steps=[step]))
             assert (answer.errno, "cannot be a step" in answer.detail) == (errno.EINVAL, True)
 
 
@@ -152,34 +174,32 @@ async def test_a_run_refuses_unsupported_steps_and_renames_across_directories(tm
 async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(tmp_path: Path, variant: str) -> None:
     """Invariant L4. When the leader checks the removal, the file does not have its new name yet. The rename is refused too."""
     async with scene(tmp_path) as site:
-        assert not (await site.theirs.change(fallocate=pb.Fallocate(ino=site.below, length=1))).errno
-        site.table.make_late(site.mine.attached.session)
-        target, late = (
-            site.other if variant == "through another directory" else site.leased,
-            {"at_ns": 1, "expected_inodes": [site.below]},
-        )
+        assert not (await site.rival.change(fallocate=pb.Fallocate(ino=site.below, length=1))).errno
+        site.table.make_late(site.holder.attached.session)
+        target = site.other if variant == "through another directory" else site.leased
+        late = {"at_ns": 1, "expected_inodes": [site.below]}
         requests = [
             pb.Request(seq=100, rename=pb.Rename(parent=site.leased, name=b"a file", parent2=target, name2=b"old"), **late),
             pb.Request(seq=101, after=100, unlink=pb.Unlink(parent=target, name=b"old"), **late),
         ]
         if variant == "in one run":
             requests = [pb.Request(seq=100, at_ns=1, run=pb.Run(steps=requests))]
-        assert [answer.errno for answer in await site.mine.ask(requests)] == [errno.EIO, errno.ECANCELED][: len(requests)]
+        assert [answer.errno for answer in await site.holder.ask(requests)] == [errno.EIO, errno.ECANCELED][: len(requests)]
 
 
 async def test_a_late_removal_reveals_nothing_about_a_file_in_another_directory(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
-        assert not (await site.theirs.change(fallocate=pb.Fallocate(ino=site.below, length=1))).errno
-        site.table.make_late(site.mine.attached.session)
+        assert not (await site.rival.change(fallocate=pb.Fallocate(ino=site.below, length=1))).errno
+        site.table.make_late(site.holder.attached.session)
         unlink = pb.Request(at_ns=1, expected_inodes=[site.below], unlink=pb.Unlink(parent=site.other, name=b"missing"))
-        assert (await journaled(site.mine, pb.Run(steps=[unlink]))).errno == errno.ENOENT
+        assert (await journaled(site.holder, pb.Run(steps=[unlink]))).errno == errno.ENOENT
 
 
 async def test_a_late_removal_of_a_renamed_file_waits_for_a_write_in_progress(tmp_path: Path) -> None:
     """Invariant L4. Neither the rename nor the other mount's write is applied when the leader checks the removal."""
     async with scene(tmp_path) as site:
         admission, sessions = site.harness.server.leader_state.leasing.admission, site.harness.server.leader_state.sessions
-        holder, rival = (sessions.get(peer.attached.session).stream for peer in (site.mine, site.theirs))
+        holder, rival = (sessions.get(peer.attached.session).stream for peer in (site.holder, site.rival))
         site.table.make_late(holder.session)
         late = {"at_ns": 1, "seen": 1 << 40, "expected_inodes": [site.below]}
         rename = pb.Rename(parent=site.leased, name=b"a file", parent2=site.leased, name2=b"old")

@@ -51,12 +51,12 @@ async def resume(harness: Harness, holder: Mount, monkeypatch: pytest.MonkeyPatc
 async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(
     held: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await held.mine.close()
-    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
-    assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
-    resumed = await resume(held.harness, held.mine, monkeypatch)
+    await held.holder.close()
+    blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
+    assert ino_of(await held.rival.lookup(b"a file", held.leased)) == held.below
+    resumed = await resume(held.harness, held.holder, monkeypatch)
     lock, _ = await resumed.mkdir(b"lock", held.leased, at_ns=1)
-    assert (await held.theirs.create(b"owner", lock)).errno == errno.EINPROGRESS
+    assert (await held.rival.create(b"owner", lock)).errno == errno.EINPROGRESS
     await resumed.send(pb.ClientFrame(returned_all=True))
     assert (await blocked).errno == errno.EEXIST
     await until(lambda: not list(held.harness.server.store.scan(keys.CLAIM)))
@@ -64,13 +64,13 @@ async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(
 
 async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_leased(tmp_path: Path) -> None:
     async with scene(tmp_path) as old:
-        returned, _ = await old.mine.mkdir(b"returned")
-        journaled, _ = await old.mine.mkdir(b"journaled", old.leased, at_ns=1)
-        below_movable, _ = await old.mine.mkdir(b"below", journaled, at_ns=1)
-        below_fixed, _ = await old.mine.mkdir(b"below", old.leased, at_ns=1)
-        assert not (await old.mine.read(acquire_lease=pb.AcquireLease(ino=old.other))).errno
-        await old.mine.send(pb.ClientFrame(returned=[returned, below_movable, below_fixed]))
-        await until(lambda: not claims.exists(old.harness.server.store, old.mine.attached.session, returned))
+        returned, _ = await old.holder.mkdir(b"returned")
+        journaled, _ = await old.holder.mkdir(b"journaled", old.leased, at_ns=1)
+        below_movable, _ = await old.holder.mkdir(b"below", journaled, at_ns=1)
+        below_fixed, _ = await old.holder.mkdir(b"below", old.leased, at_ns=1)
+        assert not (await old.holder.read(acquire_lease=pb.AcquireLease(ino=old.other))).errno
+        await old.holder.send(pb.ClientFrame(returned=[returned, below_movable, below_fixed]))
+        await until(lambda: not claims.exists(old.harness.server.store, old.holder.attached.session, returned))
     async with serving(tmp_path, volume=False) as harness:
         rival = await mount(harness)
         for directory in (old.leased, journaled, below_movable, old.other):
@@ -83,7 +83,7 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
 async def test_an_eviction_does_not_shorten_the_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The evicted mount may merely be partitioned, and still answer from its caches."""
     async with scene(tmp_path) as old:
-        session = old.mine.attached.session
+        session = old.holder.attached.session
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 2)
     began_s = time.monotonic()
     async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
@@ -93,14 +93,14 @@ async def test_an_eviction_does_not_shorten_the_grace_period(tmp_path: Path, mon
 
 async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
     before = held.harness.server.store.index_applied
-    assert (await held.mine.mkdir(b"new"))[1]
+    assert (await held.holder.mkdir(b"new"))[1]
     assert held.harness.server.store.index_applied == before + 1
 
 
 async def test_the_removal_of_a_tree_waits_until_a_holder_in_it_is_evicted(held: Scene) -> None:
-    session = held.mine.attached.session
-    await held.mine.mkdir(b"deep", held.other)
-    await held.mine.close()
+    session = held.holder.attached.session
+    await held.holder.mkdir(b"deep", held.other)
+    await held.holder.close()
     async with held.harness.admin_stub() as stub:
         removing = stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"other"))
         await until(lambda: held.table.claims.blocking_s(session))
@@ -113,9 +113,9 @@ async def test_the_removal_of_a_tree_waits_until_a_holder_in_it_is_evicted(held:
 async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
     held: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await held.mine.close()
-    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
-    await resume(held.harness, held.mine, monkeypatch)
+    await held.holder.close()
+    blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
+    await resume(held.harness, held.holder, monkeypatch)
     sessions = held.harness.server.leader_state.sessions
     monkeypatch.setattr(sessions, "_is_overdue", lambda *_: False)
     sessions.ttl_s = 0.01
@@ -123,26 +123,26 @@ async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
 
 
 async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> None:
-    await held.mine.close()
-    assert not (await held.theirs.change(create_snapshot=pb.CreateSnapshot(ino=held.leased, name=b"now"))).errno
-    assert held.table.claims.of_session(held.mine.attached.session)
+    await held.holder.close()
+    assert not (await held.rival.change(create_snapshot=pb.CreateSnapshot(ino=held.leased, name=b"now"))).errno
+    assert held.table.claims.of_session(held.holder.attached.session)
 
 
 async def test_a_blocked_change_does_not_stop_the_later_ones(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """While a change is blocked, the session cannot acknowledge the results of later changes."""
-    await held.mine.close()
-    assert (await held.theirs.create(b"lock", held.leased)).errno == errno.EINPROGRESS
+    await held.holder.close()
+    assert (await held.rival.create(b"lock", held.leased)).errno == errno.EINPROGRESS
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 0)
-    await held.theirs.mkdir(b"later", held.other, seq=2 * changes.RESULTS_MIN)
+    await held.rival.mkdir(b"later", held.other, seq=2 * changes.RESULTS_MIN)
 
 
 async def test_an_unmount_deletes_its_claims_in_steps(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_closing, "STEP_WORK", 2)
     for number in range(4):
-        await held.mine.mkdir(b"%d" % number)
-    await held.mine.send(pb.ClientFrame(detach=True))
+        await held.holder.mkdir(b"%d" % number)
+    await held.holder.send(pb.ClientFrame(detach=True))
     store = held.harness.server.store
-    await until(lambda: store.get(keys.session(held.mine.attached.session)) is None)
+    await until(lambda: store.get(keys.session(held.holder.attached.session)) is None)
     assert not list(store.scan(keys.CLAIM))
 
 
@@ -150,13 +150,13 @@ async def test_a_blocked_change_is_released_when_its_stream_closes(held: Scene) 
     """Otherwise a client could fill the leader's memory by reconnecting, and use up the share of its identity's
     other mounts.
     """
-    await held.mine.close()
-    blocked = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
-    session = held.harness.server.leader_state.sessions.get(held.theirs.attached.session)
+    await held.holder.close()
+    blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
+    session = held.harness.server.leader_state.sessions.get(held.rival.attached.session)
     lane = session.stream.lane
     assert lane.held_bytes
     blocked.cancel()
-    await held.theirs.close()
+    await held.rival.close()
     await until(lambda: session.stream is None)
     assert not lane.held_bytes
 

@@ -114,7 +114,7 @@ async def ready() -> CloneBench:
     return bench
 
 
-async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
+async def test_a_clone_copies_its_source_as_it_was_when_the_clone_began():
     bench = await ready()
     answer = await bench.half_done()
     await bench.empty_source()

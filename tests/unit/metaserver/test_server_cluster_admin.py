@@ -113,7 +113,7 @@ async def test_a_leader_deposed_while_it_awaits_journals_redirects_to_its_succes
         async def reported(*_):
             nodes.log.lead("n2")
 
-        monkeypatch.setattr(nodes.leader_state("n1").leases, "reported", reported)
+        monkeypatch.setattr(nodes.leader_state("n1").leases, "await_reports", reported)
         call = stub.Summary(admin_pb2.SummaryRequest(volume="vol"))
         assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, nodes["n2"].admin)
 
@@ -137,7 +137,7 @@ async def test_a_command_sent_to_a_follower_sees_the_unsent_changes_of_leasehold
         async def reported(*_):  # as a leaseholder would, when the leader asks
             created.append(await peer.create(b"%d" % len(created)))
 
-        monkeypatch.setattr(nodes.leader_state("n1").leases, "reported", reported)
+        monkeypatch.setattr(nodes.leader_state("n1").leases, "await_reports", reported)
         summary = await ask(nodes["n2"], lambda client: client.summary("vol", path=b"0", ino=0, depth=0, entries=0))
         assert summary.ListFields()
         preview = policy_pb2.PreviewRequest(volume="vol", path=b"1")

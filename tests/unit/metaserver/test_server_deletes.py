@@ -141,7 +141,7 @@ def test_assigned_slices_are_available_again_when_the_assignment_lapses():
     assert numbers(deletes.assign(9, 1, 10)) == [1, 2, 3, 4]
 
 
-def test_a_session_that_ends_gives_back_its_assignments():
+def test_a_closed_session_releases_its_delete_assignments():
     deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
     deletes.assign(7, 1, 2)
     deletes.assign(8, 1, 1)

@@ -24,8 +24,8 @@ from keelfs.raft.errors import Refused, ReplicationError
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.admin_calls import line
-from tests.unit.metaserver.raft_nodes import grown
+from tests.unit.metaserver.admin_calls import admin_connection
+from tests.unit.metaserver.raft_nodes import grown_cluster
 
 pytestmark = pytest.mark.full
 
@@ -79,7 +79,7 @@ async def test_a_cluster_can_revoke_a_grant_when_its_logs_are_out_of_space(
 ) -> None:
     with ExitStack() as stack:
         disks = [stack.enter_context(small_disk(tmp_path / name, 40, kind)) for name in full.split()]
-        async with grown(tmp_path, reserve_bytes=MIB, changelog_bytes=0, wait_max_s=2.0) as nodes:
+        async with grown_cluster(tmp_path, reserve_bytes=MIB, changelog_bytes=0, wait_max_s=2.0) as nodes:
             await nodes[0].server.leader_state.writes.call(ops.AddGrant('{"name": "eve", "role": "admin"}'))
             monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
             for disk in disks:
@@ -89,7 +89,7 @@ async def test_a_cluster_can_revoke_a_grant_when_its_logs_are_out_of_space(
                     [leader, *_] = await asyncio.wait_for(until(lambda: [node for node in nodes if node.leads]), 5)
                     while leader.leads and await asyncio.wait_for(log_deletion(leader.harness, slices), 5):
                         pass
-            tls = ClientTlsFiles.given(*(tmp_path / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
+            tls = ClientTlsFiles.from_options(*(tmp_path / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
             monkeypatch.setattr(grant, "cluster_client", lambda *_: closing(AdminClient(nodes[0].admin, tls=tls)))
             await asyncio.to_thread(grant.revoke, "eve", "keel://n1")
             await until(lambda: sum(not grant_table.of_name(node.server.store, "eve") for node in nodes) >= 2)
@@ -100,7 +100,7 @@ async def test_a_server_can_revoke_a_grant_and_restart_when_its_log_is_out_of_sp
 ) -> None:
     monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
     with small_disk(tmp_path / "disk", 40) as disk:
-        async with serving(disk / "data", reserve_bytes=MIB, changelog_bytes=0) as site, line(site) as admin:
+        async with serving(disk / "data", reserve_bytes=MIB, changelog_bytes=0) as site, admin_connection(site) as admin:
             ino_of(await (await site.peer()).create(b"file"))
             await admin.ok("Admin.AddGrant", grant_json='{"name": "eve", "role": "admin"}')
             await exhaust_log(site, disk)

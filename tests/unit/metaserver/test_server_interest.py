@@ -91,11 +91,11 @@ class Reader:
             self.entries[ino, entry.name] = entry.inode.ino
             self.attrs[entry.inode.ino] = entry.inode
 
-    def keep_own(self, op, result):
+    def cache_own_change(self, op, result):
         """Update the cache from the answer to the client's own change: drop the affected names, and keep the
         returned inodes.
         """
-        for directory, name in named(op):
+        for directory, name in affected_names(op):
             self.entries.pop((directory, name), None)
         for inode in (result.inode, result.parent, result.parent2, result.other):
             if inode is not None:
@@ -112,7 +112,7 @@ class Reader:
         self.world.interest.leave(self.stream)
         self.__init__(self.world, self.session)
 
-    def take_notes(self):
+    def apply_invalidations(self):
         self.parents.update({ino: inode.parent for ino, inode in self.attrs.items()})
         for note in self.stream.frame.notifications:
             if note.HasField("watch_ended"):
@@ -159,7 +159,7 @@ def exists(store, ino):
     return True
 
 
-def named(op):
+def affected_names(op):
     match op:
         case ops.Rename():
             return [(op.parent, op.name), (op.parent2, op.name2)]
@@ -221,7 +221,7 @@ async def run(steps, watches_max, trash_days=0):
             method = {"pages": "pages_of"}.get(kind, kind)
             with contextlib.suppress(FsError):
                 getattr(readers[reader_index], method)(world.inodes[at % len(world.inodes)], name)
-            readers[reader_index].take_notes()
+            readers[reader_index].apply_invalidations()
             continue
         kind, reader_index, *rest = step
         author = readers[reader_index]
@@ -229,7 +229,7 @@ async def run(steps, watches_max, trash_days=0):
         result = await bench.change(author.session, op)
         if result.errno:
             continue
-        author.keep_own(op, result)
+        author.cache_own_change(op, result)
         if kind == "rmr":
             while (await bench.writes.call(ops.Sweep(bench.volume.id, 2, (), 1 << 62))).count:
                 pass
@@ -239,7 +239,7 @@ async def run(steps, watches_max, trash_days=0):
             if directory.ino not in world.inodes:
                 world.inodes.append(directory.ino)  # later steps may read the trash too
         for reader in readers:
-            reader.take_notes()
+            reader.apply_invalidations()
         for reader in readers:
             reader.check()
 
@@ -282,7 +282,7 @@ def test_no_stream_keeps_stale_metadata_of_the_trash(budget: Budget) -> None:
         [("rename", 1, 1, b"a", 2, b"a"), ("write", 1, 4, b"a", 0, b"a")],
         # a file with two names is found by one, and changed by its number
         [("link", 1, 0, b"x", 4, b"a"), ("rejoin", 0, 0, b"a"), ("lookup", 0, 1, b"a"), ("chmod", 1, 4, b"a", 0, b"a")],
-        # the same, and it has lost that name before it is changed
+        # a file with two names loses the name by which it was found, and is then changed
         [("link", 1, 2, b"x", 4, b"a"), ("unlink", 1, 1, b"a", 0, b"a"), ("write", 1, 4, b"a", 0, b"a")],
         # replaced by a rename, with another name left
         [("link", 1, 2, b"x", 4, b"a"), ("rename", 1, 0, b"a", 1, b"a"), ("write", 1, 4, b"a", 0, b"a")],
@@ -304,7 +304,7 @@ async def test_enabling_the_trash_invalidates_the_root():
     reader.getattr(bench.volume.root, b"")
     bench.now_s += 1
     await bench.writes.call(ops.SetVolume(bench.volume.id, '{"trash_days":1}'))
-    reader.take_notes()
+    reader.apply_invalidations()
     reader.check()
     assert not reader.attrs
 

@@ -347,17 +347,14 @@ async def test_a_session_whose_open_was_cancelled_is_tracked_and_expires(tmp_pat
         leader_state = nodes.leader_state("n1")
         stranger = nodes["n1"].stranger()
         await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=1)))
-        nodes.log.quorum = True
         await until(lambda: len(leader_state.sessions))
         nodes.log.quorum = False
-        other = nodes["n1"].stranger()
         opening = asyncio.ensure_future(leader_state.sessions.open(1, 2, "nobody waits"))
         await until(lambda: nodes.log.pending)
         opening.cancel()
         nodes.log.heal()
         await until(lambda: len(leader_state.sessions) == 2)
         await until(lambda: len(leader_state.sessions) == 0)
-        await other.close()
 
 
 async def test_admin_calls_without_a_majority_time_out(tmp_path):

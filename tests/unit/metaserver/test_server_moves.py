@@ -111,14 +111,19 @@ async def test_a_resume_that_races_with_a_moves_pause_does_not_lose_its_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with source_in(tmp_path) as source:
-        peer, accepted, waiting, gate = await source.site.peer(), listed_files.accepted, asyncio.Event(), asyncio.Event()
+        peer, accepted, waiting, gate = (
+            await source.site.peer(),
+            listed_files.valid_open_inodes,
+            asyncio.Event(),
+            asyncio.Event(),
+        )
 
         async def slowly(*arguments: Any) -> set[int]:
             waiting.set()
             await gate.wait()
             return await accepted(*arguments)
 
-        monkeypatch.setattr(listed_files, "accepted", slowly)
+        monkeypatch.setattr(listed_files, "valid_open_inodes", slowly)
         resuming = asyncio.create_task(source.resume(peer))
         await waiting.wait()
         await source.pause()
@@ -175,9 +180,8 @@ async def test_a_moves_source_deletes_keys_no_faster_than_it_can_checkpoint(
         for step in (Leave.COMMIT, Leave.ACTIVATED):
             op = ops.LeaveVolume(source.volume, step, attempt=moves.find(source.txn, source.volume).attempt)
             assert not (await source.leader.writes.call(op)).errno
-        leaving = asyncio.create_task(
-            source.leader.moving.departures[source.volume].run()
-        )  # its task still waits for the target
+        # Run the departure in a second task, because its own task is still waiting for the target group.
+        leaving = asyncio.create_task(source.leader.moving.departures[source.volume].run())
         try:
             await until(lambda: leaving in waiting or source.txn.get(root) is None)
             assert source.txn.get(root) is not None

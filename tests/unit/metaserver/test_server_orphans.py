@@ -23,37 +23,41 @@ from tests.unit.metaserver.instant_log import Bench, settle
 @given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
 def test_open_files_behaves_like_a_set_of_session_and_inode_pairs(steps):
     model, freed = set(), []
-    holds = OpenFiles()
-    holds.on_free = freed.append
+    open_files = OpenFiles()
+    open_files.on_free = freed.append
     for step, session, ino in steps:
         before = {open_ino for _, open_ino in model}
         freed.clear()
         match step:
             case "add":
-                holds.add(session, ino)
+                open_files.add(session, ino)
                 model.add((session, ino))
             case "release":
-                holds.release(session, [ino, 99])
+                open_files.release(session, [ino, 99])
                 model.discard((session, ino))
             case "drop":
-                holds.drop_session(session)
+                open_files.drop_session(session)
                 model = {pair for pair in model if pair[0] != session}
             case "replace":
-                holds.attach(session, {ino})
-                holds.confirm(session)
+                open_files.attach(session, {ino})
+                open_files.confirm(session)
                 model = {pair for pair in model if pair[0] != session} | {(session, ino)}
         after = {open_ino for _, open_ino in model}
         assert set(freed) == before - after
-        assert all(holds.held(number) == (number in after) for number in range(1, 5))
-        assert all(holds.count_of_inode(number) == sum(open_ino == number for _, open_ino in model) for number in range(1, 5))
-        assert all(holds.count_of_session(number) == sum(holder == number for holder, _ in model) for number in range(1, 4))
+        assert all(open_files.held(number) == (number in after) for number in range(1, 5))
+        assert all(
+            open_files.count_of_inode(number) == sum(open_ino == number for _, open_ino in model) for number in range(1, 5)
+        )
+        assert all(
+            open_files.count_of_session(number) == sum(holder == number for holder, _ in model) for number in range(1, 4)
+        )
 
 
 class Parts:
     def __init__(self, bench):
         self.bench = bench
-        self.holds = OpenFiles()
-        self.orphans = Orphans(bench.store, bench.writes, self.holds, bench.share)
+        self.open_files = OpenFiles()
+        self.orphans = Orphans(bench.store, bench.writes, self.open_files, bench.share)
         bench.state.observers.add(self.orphans)
 
     def exists(self, ino):
@@ -82,7 +86,7 @@ async def running(grace=False):
         task.cancel()
 
 
-async def make(parts, name):
+async def create_file(parts, name):
     root = parts.bench.volume.root
     result = await parts.bench.change(parts.session, ops.Create(root, name, 0o644, 0, True, ops.ROOT))
     assert not result.errno
@@ -96,7 +100,7 @@ async def unlink(parts, name):
 
 async def test_an_orphan_that_is_not_open_is_reaped():
     async with running() as parts:
-        ino = await make(parts, b"f")
+        ino = await create_file(parts, b"f")
         await unlink(parts, b"f")
         await settle(lambda: not parts.exists(ino))
         await settle(lambda: not parts.orphans.count)
@@ -105,16 +109,16 @@ async def test_an_orphan_that_is_not_open_is_reaped():
 
 async def test_an_open_orphan_is_reaped_only_after_its_last_close():
     async with running() as parts:
-        ino = await make(parts, b"f")
-        parts.holds.add(parts.session, ino)
-        parts.holds.add(77, ino)
+        ino = await create_file(parts, b"f")
+        parts.open_files.add(parts.session, ino)
+        parts.open_files.add(77, ino)
         await unlink(parts, b"f")
-        parts.holds.release(parts.session, [ino])
+        parts.open_files.release(parts.session, [ino])
         for _ in range(20):
             await asyncio.sleep(0)
         assert parts.exists(ino)
         assert not parts.reaps
-        parts.holds.drop_session(77)
+        parts.open_files.drop_session(77)
         await settle(lambda: not parts.exists(ino))
 
 
@@ -123,30 +127,30 @@ async def test_an_open_that_races_with_the_reaper_keeps_the_file_or_is_refused()
     refused = 0
     for turn in range(30):
         async with running() as parts:
-            ino = await make(parts, b"f")
+            ino = await create_file(parts, b"f")
             removing = asyncio.create_task(unlink(parts, b"f"))
             for _ in range(turn):
                 await asyncio.sleep(0)
             if parts.orphans.is_reaping(ino) or not parts.exists(ino):
                 refused += 1
             else:
-                parts.holds.add(parts.session, ino)
+                parts.open_files.add(parts.session, ino)
             await removing
             for _ in range(30):
                 await asyncio.sleep(0)
-            assert parts.exists(ino) == parts.holds.held(ino), f"opened at turn {turn}"
+            assert parts.exists(ino) == parts.open_files.held(ino), f"opened at turn {turn}"
     assert 0 < refused < 30
 
 
 async def test_no_orphan_is_reaped_during_the_grace_period():
     async with running(grace=True) as parts:
-        still_open, closed = await make(parts, b"held"), await make(parts, b"free")
+        still_open, closed = await create_file(parts, b"held"), await create_file(parts, b"free")
         await unlink(parts, b"held")
         await unlink(parts, b"free")
         for _ in range(20):
             await asyncio.sleep(0)
         assert not parts.reaps
-        parts.holds.add(parts.session, still_open)
+        parts.open_files.add(parts.session, still_open)
         parts.orphans.end_grace()
         await settle(lambda: not parts.exists(closed))
         assert parts.exists(still_open)
@@ -154,7 +158,7 @@ async def test_no_orphan_is_reaped_during_the_grace_period():
 
 async def test_stored_orphans_are_loaded_and_reaped_at_the_start():
     async with running(grace=True) as parts:
-        ino = await make(parts, b"f")
+        ino = await create_file(parts, b"f")
         await unlink(parts, b"f")
         fresh = Parts(parts.bench)
         fresh.orphans.load(reads.orphans(parts.bench.store))
@@ -176,7 +180,7 @@ async def test_a_removed_directory_is_reaped_too():
 
 async def test_a_large_orphan_is_reaped_in_steps_and_cannot_be_opened_meanwhile():
     async with running(grace=True) as parts:
-        ino = await make(parts, b"f")
+        ino = await create_file(parts, b"f")
         allocation = await parts.bench.change(parts.session, ops.AllocateIds(ops.SLICE_IDS, 1000))
         count = CHUNKS_PER_REAP + 10
         for start in range(0, count, 100):
@@ -195,11 +199,11 @@ async def test_a_large_orphan_is_reaped_in_steps_and_cannot_be_opened_meanwhile(
 
 async def test_reaping_is_retried_after_a_log_failure():
     async with running() as parts:
-        ino = await make(parts, b"f")
-        parts.holds.add(parts.session, ino)
+        ino = await create_file(parts, b"f")
+        parts.open_files.add(parts.session, ino)
         await unlink(parts, b"f")
         parts.bench.log.error = OutcomeUnknown("disk gone")
-        parts.holds.release(parts.session, [ino])
+        parts.open_files.release(parts.session, [ino])
         await settle(lambda: parts.orphans.is_reaping(ino))
         await until(lambda: parts.bench.log.failures)
         assert parts.exists(ino)
@@ -211,13 +215,13 @@ async def test_reaping_is_retried_after_a_log_failure():
 async def test_large_sets_of_open_files_are_updated_in_steps_and_none_is_freed_early(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
     freed = []
-    holds = OpenFiles()
-    holds.on_free = freed.append
-    holds.attach(1, set(range(10)))
-    assert all(holds.held(ino) and holds.is_open_elsewhere(2, ino) for ino in range(10))
-    holds.drop_session(1)
-    holds.add(1, 3)
-    holds.add(2, 9)
+    open_files = OpenFiles()
+    open_files.on_free = freed.append
+    open_files.attach(1, set(range(10)))
+    assert all(open_files.held(ino) and open_files.is_open_elsewhere(2, ino) for ino in range(10))
+    open_files.drop_session(1)
+    open_files.add(1, 3)
+    open_files.add(2, 9)
     assert not freed
-    await until(lambda: len(holds) == 2)
-    assert {ino for ino in range(10) if holds.held(ino)} == {3, 9} == set(range(10)) - set(freed)
+    await until(lambda: len(open_files) == 2)
+    assert {ino for ino in range(10) if open_files.held(ino)} == {3, 9} == set(range(10)) - set(freed)

@@ -19,15 +19,15 @@ from keelfs.tls.contexts import TlsFiles
 from tests.kit.servers.endless_reads import make_endless
 from tests.kit.servers.stream_peer import Peer, channel, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.admin_calls import line
-from tests.unit.metaserver.raft_nodes import digests, grown
+from tests.unit.metaserver.admin_calls import admin_connection
+from tests.unit.metaserver.raft_nodes import digests, grown_cluster
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
 @pytest.mark.full
 async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path):
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         first, others = nodes[0], nodes[1:]
         peer = await first.harness.peer()
         assert sorted(peer.attached.addresses) == sorted(node.listen for node in nodes)
@@ -56,7 +56,7 @@ async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path)
 
 @pytest.mark.full
 async def test_a_data_directory_refuses_to_start_under_another_node_name(tmp_path):
-    async with grown(tmp_path, ("n1",)) as (node,):
+    async with grown_cluster(tmp_path, ("n1",)) as (node,):
         await node.stop()
         make_node(tmp_path / "certs", "n2", ["127.0.0.1"])
         node.name, node.tls = "n2", TlsFiles.of(tmp_path / "certs", "n2")
@@ -66,7 +66,7 @@ async def test_a_data_directory_refuses_to_start_under_another_node_name(tmp_pat
 
 @pytest.mark.full
 async def test_a_client_without_a_cluster_certificate_is_refused(tmp_path):
-    async with grown(tmp_path, ("n1",)) as (node,):
+    async with grown_cluster(tmp_path, ("n1",)) as (node,):
         make_ca(tmp_path / "other")
         make_client(tmp_path / "other", "admin")
         ca = (tmp_path / "certs" / "ca.crt").read_bytes()
@@ -85,7 +85,7 @@ async def test_a_client_without_a_cluster_certificate_is_refused(tmp_path):
 
 
 async def test_a_removed_node_loses_its_mirror_grant(tmp_path):
-    async with grown(tmp_path, ("n1", "n2")) as (first, _), line(first.harness) as call:
+    async with grown_cluster(tmp_path, ("n1", "n2")) as (first, _), admin_connection(first.harness) as call:
         await call.ok("Mirror.Report", cluster="far", admins="127.0.0.1:1")
         assert grant_table.of_name(first.server.store, "node:n2")
         await call.ok("Admin.RemoveMember", name="n2", force=True)
@@ -96,13 +96,13 @@ async def test_a_removed_node_loses_its_mirror_grant(tmp_path):
 @pytest.mark.full
 async def test_a_request_that_stalled_a_leader_is_refused_by_the_next_leader(tmp_path, monkeypatch):
     attempts = make_endless(monkeypatch)
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         peer = await nodes[0].harness.peer()
         monkeypatch.setattr(nodes[0].server.leader_state.supervision, "_expire", lambda _: asyncio.sleep(0))  # as if deposed
         with WATCHDOG.watching():
             await peer.send_requests(meta_pb2.Request(id=7, readlink=meta_pb2.ReadLink(ino=peer.root)))
             await peer.ending()
-        await until(lambda: all(node.server.resources.stalls.listed() for node in nodes), "every node knows")
+        await until(lambda: all(node.server.resources.stalls.recent_stalls() for node in nodes), "every node knows")
         await nodes[0].stop()
         await until(lambda: any(node.leads for node in nodes), "another leader")
         leader = next(node for node in nodes if node.leads)

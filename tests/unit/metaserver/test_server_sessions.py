@@ -64,7 +64,7 @@ async def test_a_server_pause_does_not_count_toward_session_expiry():
     bench.now_s += 20
     sessions.record_contact(other)
     bench.now_s += 500
-    sessions.forgive(500)
+    sessions.extend_deadlines(500)
     assert (sessions.silent_s(live), sessions.silent_s(other)) == (20, 0)
     await sessions.sweep()
     assert len(sessions) == 2
@@ -121,7 +121,7 @@ async def test_after_a_restart_every_session_has_a_full_ttl_to_reconnect():
     await sessions.sweep()
     live = sessions.resume(returning.id, returning.secret, returning.volume)
     sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
-    sessions.listed(live)
+    sessions.mark_files_listed(live)
     assert not all_back_calls
     bench.now_s += 2
     await sessions.sweep()
@@ -203,7 +203,7 @@ async def test_sessions_of_a_lost_link_are_extended_while_its_mounts_reconnect()
     await sessions.sweep()
     assert (sessions.get(late.id), sessions.get(crashed.id)) == (late, None)
     bench.now_s += 2 * RETURNING_S
-    sessions.forgive(2 * RETURNING_S)  # no mount could reconnect while the leader was paused
+    sessions.extend_deadlines(2 * RETURNING_S)  # no mount could reconnect while the leader was paused
     await sessions.sweep()
     assert sessions.get(late.id) is late
     bench.now_s += RETURNING_S

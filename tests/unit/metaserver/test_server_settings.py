@@ -8,7 +8,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from keelfs.core.ops.set_volume import CHANGEABLE, NOTED
-from keelfs.metaserver.admin.dumps import beginning
+from keelfs.metaserver.admin.dumps import begin_load_op
 from keelfs.metaserver.background.space import SpaceWatch
 from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
 from keelfs.protos import dump_pb2
@@ -17,7 +17,7 @@ from keelfs.protos import dump_pb2
 def test_loading_a_dump_accepts_every_volume_setting():
     classes = {"prices": {"COLD": 0.5}, "write_classes": ["COLD"]}
     settings = dict.fromkeys(CHANGEABLE | NOTED) | json.loads(fill('{"store": "s3://bucket"}', "u1")) | classes
-    load = beginning("copy", dump_pb2.Header(settings_json=json.dumps(settings)).SerializeToString())
+    load = begin_load_op("copy", dump_pb2.Header(settings_json=json.dumps(settings)).SerializeToString())
     assert {name: json.loads(load.settings_json)[name] for name in classes} == classes
 
 
@@ -90,7 +90,7 @@ class WatchedDisk:
 
     def look(self):
         with patch("keelfs.metaserver.background.space.free_bytes", return_value=self.free):
-            if self.watch.look():
+            if self.watch.check():
                 self.reported_reasons.append(self.watch.reason)
 
 

@@ -27,10 +27,10 @@ class LeaderParts:
 
     def __init__(self, bench, pace=None):
         self.bench = bench
-        self.holds = OpenFiles()
-        self.orphans = Orphans(bench.store, bench.writes, self.holds, bench.share)
+        self.open_files = OpenFiles()
+        self.orphans = Orphans(bench.store, bench.writes, self.open_files, bench.share)
         share = BackgroundShare(bench.writes, lambda _: pace()) if pace else bench.share
-        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, self.orphans, share, interval_s=0.001)
+        self.sweeper = Sweeper(bench.store, bench.writes, self.open_files, self.orphans, share, interval_s=0.001)
         bench.state.observers = Observers(self.orphans, self.sweeper)
         self.orphans.end_grace()
         self.tasks = [asyncio.create_task(self.sweeper.run()), asyncio.create_task(self.orphans.run())]
@@ -110,13 +110,13 @@ async def test_after_a_promotion_closed_files_are_swept_without_becoming_orphans
 async def test_the_sweeper_keeps_open_files_until_they_are_closed():
     async with running(allowed=False) as parts:
         top, files = await make_tree(parts, 3)
-        parts.holds.add(7, files[1])
+        parts.open_files.add(7, files[1])
         await remove(parts)
         assert not parts.steps, "nobody knows yet what is held"
         parts.sweeper.allow()
         await settle(lambda: parts.nlink(top) is None)
         assert [parts.nlink(ino) for ino in files] == [None, 0, None]
-        parts.holds.release(7, [files[1]])
+        parts.open_files.release(7, [files[1]])
         await settle(lambda: parts.nlink(files[1]) is None)
 
 
@@ -125,7 +125,7 @@ async def test_with_too_many_open_files_the_sweeper_orphans_every_file(monkeypat
     async with running() as parts:
         _, files = await make_tree(parts, 3)
         for ino in files[:2]:
-            parts.holds.add(7, ino)
+            parts.open_files.add(7, ino)
         await remove(parts)
         await settle(lambda: parts.nlink(files[2]) is None)
         assert [parts.nlink(ino) for ino in files] == [0, 0, None]

@@ -57,7 +57,7 @@ async def report_reads(peer: Peer, inodes: list[int]) -> None:
 
 
 @pytest.mark.full
-async def test_shuffled_epochs_log_each_file_once(tmp_path: Path, logged: list[bytes]) -> None:
+async def test_shuffled_training_epochs_log_only_the_first_read_of_each_file(tmp_path: Path, logged: list[bytes]) -> None:
     count, nodes = 2000, 10
     async with serving(tmp_path, session_ttl_s=3600) as harness:  # these peers do not renew their sessions
         peer, files = await harness.peer(), list[int]()
@@ -76,7 +76,7 @@ async def test_shuffled_epochs_log_each_file_once(tmp_path: Path, logged: list[b
         assert sum(len(key + value) for key, value in store.scan(keys.USE_PAGE)) < 2.2 * count
 
 
-async def test_a_read_only_grant_marks_only_what_it_may_read(
+async def test_a_read_only_grant_records_last_use_only_for_files_that_it_may_read(
     tmp_path: Path, logged: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with secured(tmp_path) as site:
@@ -119,7 +119,7 @@ async def test_a_snapshot_read_marks_the_live_file_and_saves_no_old_version(tmp_
         assert not [*store.scan(keys.VERSION), *store.scan(keys.CHANGED)]
 
 
-async def test_reads_at_a_mirror_reach_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_reports_at_a_mirror_are_forwarded_to_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress_reports, "REPORT_S", 0.02)
     async with sites(tmp_path, "far") as (source, far):
         peer = await source.peer()

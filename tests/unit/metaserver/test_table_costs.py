@@ -49,7 +49,7 @@ async def repeated(
 
     `fields` builds the request from a directory, a file in it, and a serial number.
     """
-    mount, parent = (setup.mine, setup.leased) if leases else (setup.theirs, setup.other)
+    mount, parent = (setup.holder, setup.leased) if leases else (setup.rival, setup.other)
     message = partial(fields, parent, ino_of(await mount.create(b"subject", parent)))
     await change(mount, kind, map(message, range(count - ROUNDS)))
     for number in range(count - ROUNDS, count):
@@ -67,32 +67,32 @@ def lock(ino: int, owner: int, type_: int, first: int = 0, last: int = LAST) -> 
 
 async def lock_queue(setup: Scene, count: int) -> Steps:
     """In each round the lock's holder unlocks, which grants the lock to the next waiter, and then queues again."""
-    ino = ino_of(await setup.theirs.create(b"subject"))
-    await change(setup.theirs, "set_lock", [lock(ino, owner, F_WRLCK) for owner in range(count)])
+    ino = ino_of(await setup.rival.create(b"subject"))
+    await change(setup.rival, "set_lock", [lock(ino, owner, F_WRLCK) for owner in range(count)])
     for owner in range(ROUNDS):
         yield
-        await change(setup.theirs, "set_lock", [lock(ino, owner, F_UNLCK), lock(ino, owner, F_WRLCK)])
+        await change(setup.rival, "set_lock", [lock(ino, owner, F_UNLCK), lock(ino, owner, F_WRLCK)])
 
 
 async def locked_files(setup: Scene, count: int) -> Steps:
-    files = await change(setup.theirs, "create", [create_fields(setup.other, 0, number) for number in range(count)])
-    await change(setup.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK) for file in files[ROUNDS:]])
+    files = await change(setup.rival, "create", [create_fields(setup.other, 0, number) for number in range(count)])
+    await change(setup.rival, "set_lock", [lock(ino_of(file), 1, F_WRLCK) for file in files[ROUNDS:]])
     for file in files[:ROUNDS]:
         yield
-        await change(setup.theirs, "set_lock", [lock(ino_of(file), 1, F_WRLCK)])
+        await change(setup.rival, "set_lock", [lock(ino_of(file), 1, F_WRLCK)])
 
 
 async def removals(setup: Scene, count: int) -> Steps:
-    await change(setup.theirs, "create", [create_fields(setup.other, 0, number) for number in range(count)])
+    await change(setup.rival, "create", [create_fields(setup.other, 0, number) for number in range(count)])
     for number in range(ROUNDS):
         yield
-        await setup.theirs.read(readdir={"ino": setup.other, "limit": 8})
-        assert not (await setup.theirs.lookup(b"%d" % number, setup.other)).errno
-        await setup.theirs.unlink(b"%d" % number, setup.other)
+        await setup.rival.read(readdir={"ino": setup.other, "limit": 8})
+        assert not (await setup.rival.lookup(b"%d" % number, setup.other)).errno
+        await setup.rival.unlink(b"%d" % number, setup.other)
 
 
 async def extents(setup: Scene, count: int) -> Steps:
-    first = (await setup.theirs.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first_id
+    first = (await setup.rival.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first_id
 
     def fields(_: int, ino: int, number: int) -> Fields:
         return {"ino": ino, "slices": [{"pos": number, "slice": first + number, "size": 1, "len": 1}]}
@@ -102,7 +102,7 @@ async def extents(setup: Scene, count: int) -> Steps:
 
 
 async def below_snapshots(setup: Scene, count: int) -> Steps:
-    await change(setup.theirs, "create_snapshot", [{"ino": setup.other, "name": b"%d" % number} for number in range(count)])
+    await change(setup.rival, "create_snapshot", [{"ino": setup.other, "name": b"%d" % number} for number in range(count)])
     async for _ in repeated("create", create_fields, setup, ROUNDS):
         yield
 
@@ -118,7 +118,7 @@ async def quotas(setup: Scene, count: int) -> Steps:
 async def sessions(setup: Scene, count: int) -> Steps:
     """In each round an identity with a low session limit opens and closes a session, next to `count` sessions of others."""
     table = setup.harness.server.leader_state.sessions
-    open_session = partial(table.open, next(iter(table)).volume, setup.theirs.root, "test")
+    open_session = partial(table.open, next(iter(table)).volume, setup.rival.root, "test")
     for _ in range(count):
         await open_session()
     for _ in range(ROUNDS):
@@ -132,7 +132,7 @@ async def dormant_sessions(_: Scene, count: int) -> Steps:
         if number > count:
             yield
         table.add(record._replace(session=number), 0)
-        table.remove(table.surplus(0) or number * (number > count))
+        table.remove(table.next_to_close(0) or number * (number > count))
 
 
 async def watches(_: Scene, count: int) -> Steps:

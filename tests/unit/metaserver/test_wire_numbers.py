@@ -1,4 +1,4 @@
-"""The core accepts any numbers in a client's request: an exception would stop every server that has the entry."""
+"""No number in a client's request may crash the core, because an exception would stop every server that applies the entry."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def test_a_segment_range_is_verified_without_the_rest_of_the_block(size: int, dr
 
 @pytest.mark.full
 @given(sizes, st.data())
-def test_no_flipped_bit_is_missed(size: int, draw: st.DataObject) -> None:
+def test_every_flipped_bit_in_a_block_is_detected(size: int, draw: st.DataObject) -> None:
     data = bytearray(bytes(block.encode(_payload(size), _block(size))))
     bit = draw.draw(st.integers(0, len(data) * 8 - 1))
     data[bit // 8] ^= 1 << bit % 8
@@ -72,7 +72,7 @@ def test_an_object_of_the_wrong_size_is_refused(size: int, by: int) -> None:
         block.decode(data + bytes(by) if by > 0 else data[:by], _block(size))
 
 
-def test_the_payload_is_not_copied() -> None:
+def test_encoding_and_decoding_a_block_do_not_copy_the_payload() -> None:
     backing = memoryview(bytearray(b"x" * 1000 + b"old secrets" * 100))
     data = block.encode(backing[:1000], _block(1000), backing=backing)
     assert data.obj is backing.obj is block.decode(data, _block(1000)).obj
@@ -88,7 +88,7 @@ def test_a_checksum_error_names_the_damaged_segment(damaged: int) -> None:
         block.decode(data, _block(size))
 
 
-def test_unknown_flags_are_refused() -> None:
+def test_a_block_with_unknown_flags_is_refused() -> None:
     data = bytearray(bytes(block.encode(b"hello", _block(5))))
     flags_offset = len(data) - block.FOOTER.size + len(block.MAGIC) + 1
     data[flags_offset] = 1

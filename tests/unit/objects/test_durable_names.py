@@ -35,11 +35,11 @@ class Disk:
         else:
             self.files.add(os.fstat(fd).st_ino)
 
-    def has_name(self, path: Path) -> bool:
-        return path == self.top or (path.name in self.names.get(path.parent, ()) and self.has_name(path.parent))
+    def has_durable_name(self, path: Path) -> bool:
+        return path == self.top or (path.name in self.names.get(path.parent, ()) and self.has_durable_name(path.parent))
 
-    def keeps(self, path: Path) -> bool:
-        return self.has_name(path) and path.stat().st_ino in self.files
+    def is_durable(self, path: Path) -> bool:
+        return self.has_durable_name(path) and path.stat().st_ino in self.files
 
 
 @pytest.fixture
@@ -54,19 +54,19 @@ def test_an_object_is_durable_with_its_whole_path(disk: Disk) -> None:
     store = LocalDir(root)
     for key in ("marker", "v/chunks/0/a", "v/chunks/0/b", "v/chunks/1/a"):
         store.put(key, [b"x"])
-        assert disk.keeps(root / key)
+        assert disk.is_durable(root / key)
     disk.syncs.clear()
     store.put("v/chunks/1/b", [b"x"])
     assert [path.is_dir() for path in disk.syncs] == [False, True], "the data before its name, and no directory above"
 
 
-def test_directories_that_another_process_has_not_synced_yet_are_synced(disk: Disk) -> None:
+def test_put_syncs_directories_that_another_process_has_created(disk: Disk) -> None:
     store = LocalDir(disk.top)
     (disk.top / "v/0").mkdir(parents=True)
     (disk.top / "v/0/theirs").touch()
     assert store.size("v/0/theirs") == 0
     store.put("v/0/ours", [b"x"])
-    assert disk.keeps(disk.top / "v/0/ours")
+    assert disk.is_durable(disk.top / "v/0/ours")
 
 
 def test_a_put_fails_if_its_directory_cannot_be_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,22 +77,22 @@ def test_a_put_fails_if_its_directory_cannot_be_synced(tmp_path: Path, monkeypat
 
 
 def test_threads_that_arrive_during_an_fsync_share_the_next_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    syncs, calls, arrived, turn = directory_syncs.DirectorySyncs(), [], [], threading.Lock()
+    syncs, calls, arrived, lock = directory_syncs.DirectorySyncs(), [], [], threading.Lock()
 
     class Counting:
         def __enter__(self) -> None:
             arrived.append(1)
-            turn.acquire(timeout=DEADLINE_S)
+            lock.acquire(timeout=DEADLINE_S)
 
         def __exit__(self, *_: object) -> None:
-            turn.release()
+            lock.release()
 
     def slow(path: str) -> None:
         calls.append(path)
         wait_for(lambda: len(arrived) == 9, "the other threads")
 
-    turns = directory_syncs._SyncState(Counting())  # noqa: SLF001
-    monkeypatch.setattr(directory_syncs, "_SyncState", lambda: turns)
+    sync_state = directory_syncs._SyncState(Counting())  # noqa: SLF001
+    monkeypatch.setattr(directory_syncs, "_SyncState", lambda: sync_state)
     monkeypatch.setattr(directory_syncs, "sync_directory", slow)
     with ThreadPoolExecutor(9) as pool:
         first = pool.submit(syncs.sync, "d")
@@ -103,8 +103,8 @@ def test_threads_that_arrive_during_an_fsync_share_the_next_fsync(monkeypatch: p
 
 
 def test_certificates_tokens_and_the_state_are_durable_in_new_directories(disk: Disk) -> None:
-    assert disk.keeps(make_ca(disk.top / "new/certs"))
+    assert disk.is_durable(make_ca(disk.top / "new/certs"))
     token._replace(disk.top / "token", "secret")
-    assert disk.keeps(disk.top / "token")
+    assert disk.is_durable(disk.top / "token")
     LayeredStore.open(disk.top / "state").close()
-    assert disk.has_name(disk.top / "state/data.mdb")
+    assert disk.has_durable_name(disk.top / "state/data.mdb")

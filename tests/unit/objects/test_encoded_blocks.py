@@ -59,7 +59,7 @@ def test_only_compressible_segments_are_compressed(method: Compression) -> None:
     assert stored(NOISE, method, None) == stored(NOISE, Compression.NONE, None)  # a plain object
 
 
-def test_the_documented_format_can_be_read_with_the_libraries_alone() -> None:
+def test_a_block_can_be_decoded_from_the_documented_format_without_keelfs() -> None:
     data, size = stored(TEXT[:1000], Compression.LZ4), 1000
     footer, identity, wrapped, table = data[-24:], data[-52:-24], data[-92:-52], data[-100:-92]
     crc, length = struct.unpack("<II", table)

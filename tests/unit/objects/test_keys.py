@@ -246,7 +246,7 @@ def test_freed_heap_memory_does_not_leak_into_the_state_file(tmp_path: Path) -> 
     assert OLD not in (tmp_path / "state/data.mdb").read_bytes()
 
 
-def test_no_change_can_lose_a_data_key() -> None:
+def test_an_encryption_change_that_would_lose_a_data_key_is_refused() -> None:
     first = changed({"uuid": "a"}, [OLD], 100)
     second = changed(first, [OLD], 200)
     keys = second["encryption"]["data_keys"]

@@ -142,7 +142,7 @@ def test_a_vanished_root_is_a_transient_error_and_not_a_missing_object(tmp_path:
         (errno.ESTALE, ObjectStoreError, True),
     ],
 )
-def test_system_errors_are_translated(
+def test_a_directory_store_translates_os_errors_to_store_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, kind: type[ObjectStoreError], transient: bool
 ) -> None:
     store = LocalDir(tmp_path / "objects")
@@ -158,7 +158,7 @@ def test_system_errors_are_translated(
     assert [path for path in (tmp_path / "objects").rglob("*") if path.is_file()] == []  # nothing is left behind
 
 
-def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_completes_an_object_after_short_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalDir(tmp_path / "objects")
     monkeypatch.setattr(os, "writev", lambda fd, parts: os.write(fd, bytes(parts[0])[:3]))
     store.put("v/x", [b"hello", b"", bytearray(b" world")])

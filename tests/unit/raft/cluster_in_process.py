@@ -29,7 +29,7 @@ from tests.kit.waiting import until
 RAFT_LOG = RaftLogOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
 TIMING = Timing(heartbeat_s=0.05, election_min_s=0.6, election_max_s=1.2)
 #: All nodes share an event loop. With these long timeouts, a slow disk or a busy machine does not depose their leader.
-PATIENT = Timing(heartbeat_s=0.05, election_min_s=600, election_max_s=1200, read_s=60)
+LONG_TIMEOUTS = Timing(heartbeat_s=0.05, election_min_s=600, election_max_s=1200, read_s=60)
 
 
 class ListCapture:

@@ -94,7 +94,7 @@ class ImageTransfer:
     def newest(self) -> ImageMeta | None:
         return self.meta
 
-    def want(self) -> None:
+    def start_creating(self) -> None:
         self.request_count += 1
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
@@ -264,8 +264,9 @@ class Lab:
         return Append(term or raft_log.term, raft_log.last_index, raft_log.last_term, commit, round_)
 
     def append(self, prev: int, *terms: int, term: int | None = None, commit: int = 0, prev_term: int | None = None) -> Append:
-        """Build an `Append` with entries of these terms after index `prev`. `prev_term` defaults to the term in the
-        node's log.
+        """Build an `Append` with entries of these terms after index `prev`.
+
+        `prev_term` defaults to the term in the node's log.
         """
         before = self.raft_log.term_at(prev) if prev_term is None else prev_term
         entries = tuple(item(prev + offset, entry_term) for offset, entry_term in enumerate(terms, 1))

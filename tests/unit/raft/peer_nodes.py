@@ -34,11 +34,11 @@ from tests.kit.waiting import until
 
 CLUSTER = "5a2b0000-0000-4000-8000-000000000001"
 DIRECTORY = "/node"
-PATIENT = 60.0  # the timeout, in seconds, for a condition that must become true
+TIMEOUT_S = 60.0  # the timeout, in seconds, for a condition that must become true
 QUICK = PeerLimits(
     connection=ConnectionLimits(handshake_s=5.0, linger_s=0.3),
-    # With a shorter `patience_s`, both ends dial on a busy machine, and the second connection replaces the first.
-    dialing=DialTiming(first_s=0.01, most_s=0.05, patience_s=1.0),
+    # With a shorter `initial_delay_s`, both ends dial on a busy machine, and the second connection replaces the first.
+    dialing=DialTiming(first_s=0.01, max_s=0.05, initial_delay_s=1.0),
 )
 
 
@@ -56,7 +56,7 @@ async def _run_with_cleanup(test: Coroutine[Any, Any, None]) -> None:
 
 
 def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Any:
-    """Runs the test on asyncio's own event loop and on uvloop."""
+    """Run the test on asyncio's own event loop and on uvloop."""
 
     def run(*args: Any, loop_factory: Callable[[], asyncio.AbstractEventLoop], **kwargs: Any) -> None:
         with asyncio.Runner(loop_factory=loop_factory) as runner:
@@ -120,7 +120,7 @@ class Node:
     async def close(self) -> None:
         await self.transport.close()
 
-    def acquaintances(self) -> Membership:
+    def known_members(self) -> Membership:
         return self.membership
 
     def hello_state(self) -> HelloState:
@@ -208,16 +208,17 @@ class Stranger:
         self.writer.write(data)
 
     async def read(self) -> Any:
-        """Read and decode the next frame. Raises `asyncio.IncompleteReadError`, an `EOFError`, if the connection
-        closes first.
+        """Read and decode the next frame.
+
+        Raises `asyncio.IncompleteReadError`, an `EOFError`, if the connection closes first.
         """
-        async with asyncio.timeout(PATIENT):
+        async with asyncio.timeout(TIMEOUT_S):
             (length,) = PREFIX.unpack(await self.reader.readexactly(PREFIX.size))
             return decode(await self.reader.readexactly(length))
 
     async def ended(self) -> None:
         """Wait until the other side closes the connection, discarding any data."""
-        async with asyncio.timeout(PATIENT):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 try:
                     if not await self.reader.read(1 << 16):

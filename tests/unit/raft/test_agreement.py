@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keelfs.raft import membership as members
-from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, DigestVerdict
+from keelfs.raft.consensus.agreement import DIGESTS_MAX, MISMATCHES_MAX, Agreement, DigestVerdict
 from keelfs.raft.consensus.messages import AppendReply, DivergenceNotice
 from keelfs.raft.errors import Diverged
 from tests.unit.raft.node_harness import Lab, digest, leading
@@ -53,16 +53,16 @@ def test_a_differing_node_is_judged_wrong_once_a_majority_agrees() -> None:
 
 def test_the_shared_index_is_the_highest_on_which_a_majority_agrees() -> None:
     agreement = agreement_up_to(20)
-    assert agreement.shared(frozenset({"n1"})) == 20
-    assert agreement.shared(THREE) == 0
+    assert agreement.shared_index(frozenset({"n1"})) == 20
+    assert agreement.shared_index(THREE) == 0
     agreement.report("n2", 10, wrong(10))
-    assert agreement.shared(THREE) == 0
+    assert agreement.shared_index(THREE) == 0
     agreement.report("n3", 15, right(15))
-    assert agreement.shared(THREE) == 15
-    assert agreement.shared(FIVE) == 0
+    assert agreement.shared_index(THREE) == 15
+    assert agreement.shared_index(FIVE) == 0
     agreement.report("n4", 12, right(12))
     agreement.report("learner", 20, right(20))
-    assert agreement.shared(FIVE) == 12
+    assert agreement.shared_index(FIVE) == 12
 
 
 def test_this_node_is_outvoted_even_if_peers_first_report_different_indexes() -> None:
@@ -129,14 +129,14 @@ def test_restarting_from_a_new_state_discards_earlier_digests() -> None:
 
 
 def test_the_number_of_stored_digests_is_bounded() -> None:
-    agreement = agreement_up_to(KEPT * 2)
+    agreement = agreement_up_to(DIGESTS_MAX * 2)
     assert agreement.report("n2", 1, wrong(1)) == 0  # too old to compare
-    for index in range(KEPT * 2 + 1, KEPT * 4):
+    for index in range(DIGESTS_MAX * 2 + 1, DIGESTS_MAX * 4):
         agreement.report("n2", index, right(index))
-    for index in range(KEPT + 1, KEPT * 2):
+    for index in range(DIGESTS_MAX + 1, DIGESTS_MAX * 2):
         agreement.report("n3", index, wrong(index))
     sizes = [len(agreement._own), len(agreement._reported["n2"].ahead), len(agreement._reported["n3"].differing)]
-    assert sizes == [KEPT, KEPT, DIFFERING_KEPT]
+    assert sizes == [DIGESTS_MAX, DIGESTS_MAX, MISMATCHES_MAX]
 
 
 @pytest.mark.full
@@ -221,7 +221,7 @@ def test_a_node_re_added_with_a_new_disk_does_not_inherit_its_divergence() -> No
     report(lab, "n2", 2, b"another")
     for change in (lambda current: members.remove(current, "n2"), lambda current: members.add(current, member("n2", 999))):
         lab.node.change(change, change)
-        lab.ack("n3")  # it confirms the removal
+        lab.ack("n3")  # n3 confirms the removal
         lab.ack("n3")
         assert lab.events.answers[change] == 1
     report(lab, "n3", 2, digest(2))

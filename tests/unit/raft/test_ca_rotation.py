@@ -64,7 +64,7 @@ def interrupted(after: int) -> Iterator[Iterator[int]]:
 
 
 @pytest.mark.full
-def test_repeating_an_interrupted_step_completes_it(tmp_path: Path) -> None:
+def test_repeating_an_interrupted_ca_rotation_step_completes_it(tmp_path: Path) -> None:
     for after in itertools.count():
         directory = tmp_path / str(after)
         certificates(directory)
@@ -74,7 +74,7 @@ def test_repeating_an_interrupted_step_completes_it(tmp_path: Path) -> None:
                 with contextlib.suppress(KeyboardInterrupt):
                     step(directory)
                 step(directory)
-                standing = Contexts(TlsFiles.of(directory, "admin")).standing()
+                standing = Contexts(TlsFiles.of(directory, "admin")).status()
         assert standing.ca_names == (standing.own.ca,)
         assert contents(directory).keys() == before.keys()
         assert not contents(directory).items() & before.items()
@@ -88,9 +88,9 @@ def test_a_certificate_is_accepted_until_it_expires(tmp_path: Path) -> None:
     make_client(tmp_path, "ann", days=1)
     now_s = time.time()
     contexts = Contexts(TlsFiles.of(tmp_path, "ann"), clock=lambda: now_s)
-    assert contexts.accepts(contexts.standing().own)
+    assert contexts.accepts(contexts.status().own)
     now_s += 86400
-    assert not contexts.accepts(contexts.standing().own)
+    assert not contexts.accepts(contexts.status().own)
 
 
 @pytest.mark.full
@@ -123,7 +123,7 @@ def test_a_ca_whose_key_is_lost_can_be_rotated_from_the_public_certificates(tmp_
     node = Contexts(TlsFiles(str(recovered / "ca.crt"), str(lost / "n1.crt"), str(lost / "n1.key")))
     assert reissue(recovered) == [recovered / "admin.crt", recovered / "n1.crt"]
     assert add_ca(recovered, is_key_lost=True) == new
-    assert node.accepts(Contexts(TlsFiles.of(recovered, "admin")).standing().own)
+    assert node.accepts(Contexts(TlsFiles.of(recovered, "admin")).status().own)
     assert describe(recovered / "n1.crt").hosts == describe(lost / "n1.crt").hosts
     assert drop_ca(recovered) == describe(lost / "ca.crt").name
     assert [ca.name for ca in describe_all(recovered / "ca.crt")] == [describe(other).name, new]

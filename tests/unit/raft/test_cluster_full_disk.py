@@ -14,7 +14,7 @@ from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.wal import WalOptions
 from tests.kit.waiting import until
-from tests.unit.raft.cluster_in_process import PATIENT, TIMING, Cluster
+from tests.unit.raft.cluster_in_process import LONG_TIMEOUTS, TIMING, Cluster
 
 pytestmark = pytest.mark.full
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.full
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     wal = WalOptions(first_segment_bytes=16 << 10, room=Mock(can_spare=lambda _: False))
     monkeypatch.setattr("tests.unit.raft.cluster_in_process.RAFT_LOG", RaftLogOptions(wal))
-    cluster = Cluster(tmp_path, timing=getattr(request, "param", PATIENT))
+    cluster = Cluster(tmp_path, timing=getattr(request, "param", LONG_TIMEOUTS))
     await cluster.bootstrap(3)
     monkeypatch.setattr("keelfs.raft.cluster.replicator.free_bytes", lambda _: 0)
     yield cluster

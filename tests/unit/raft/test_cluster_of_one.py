@@ -31,7 +31,7 @@ MEDIUM = WalOptions(segment_bytes=256 << 10)  # one segment is enough for most t
 
 
 def options_with(wal: WalOptions, **more: Any) -> ClusterOptions:
-    """Options with an election timeout that no test could wait for."""
+    """Return options whose election timeout is too long to expire during a test."""
     timing = Timing(election_min_s=3600, election_max_s=7200)
     return ClusterOptions(raft_log=RaftLogOptions(wal, retain_bytes=0), timing=timing, **more)
 

@@ -24,14 +24,14 @@ from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from tests.kit.servers.fixed_policy import FixedPolicy
 from tests.kit.waiting import DEADLINE_S, let_pass, let_pass_async, until
-from tests.unit.raft.cluster_in_process import PATIENT, TIMING, Cluster, Node
+from tests.unit.raft.cluster_in_process import LONG_TIMEOUTS, TIMING, Cluster, Node
 
 needs_timeouts = pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    cluster = Cluster(tmp_path, timing=getattr(request, "param", PATIENT))
+    cluster = Cluster(tmp_path, timing=getattr(request, "param", LONG_TIMEOUTS))
     await cluster.bootstrap(3)
     yield cluster
     await cluster.stop()
@@ -241,9 +241,9 @@ async def test_only_proposals_beyond_the_queue_limit_are_refused(cluster: Cluste
 
 
 @pytest.mark.full
-async def test_every_call_has_one_answer_while_a_thread_syncs(tmp_path: Path) -> None:
+async def test_concurrent_calls_are_answered_in_order_when_a_thread_syncs_the_log(tmp_path: Path) -> None:
     """On a slow disk, the node's inputs are queued in order until each sync ends."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), LONG_TIMEOUTS)
     try:
         await cluster.bootstrap(3)
         leader = cluster.leader().running
@@ -272,7 +272,7 @@ def _block_syncs(leader: ClusterReplicator) -> threading.Event:
 
 async def test_a_proposal_during_a_sync_is_flushed_when_the_sync_ends(tmp_path: Path) -> None:
     """The proposal must not wait for the next heartbeat, so the test disables heartbeats."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), LONG_TIMEOUTS)
     try:
         await cluster.bootstrap(1)
         leader = cluster.leader().running
@@ -291,7 +291,7 @@ async def test_a_proposal_during_a_sync_is_flushed_when_the_sync_ends(tmp_path: 
 
 async def test_a_node_stopped_during_a_sync_does_not_tick_again(tmp_path: Path) -> None:
     """The timer fires during the sync and is handled afterwards, when the replicator is already closing."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), LONG_TIMEOUTS)
     await cluster.bootstrap(1)
     leader = cluster.leader().running
     tick, ticks = leader._node.tick, itertools.count()
@@ -409,7 +409,7 @@ async def test_applying_a_long_backlog_yields_to_the_event_loop_despite_new_read
 @pytest.fixture
 async def slow_disk(tmp_path: Path) -> AsyncIterator[tuple[Node, threading.Event]]:
     """A single node whose syncs wait for the event."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), LONG_TIMEOUTS)
     await cluster.bootstrap(1)
     node, ready = cluster.leader(), threading.Event()
     sync = node.running._raft_log.sync

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.raft.errors import LogCorrupt, Refused
-from keelfs.raft.log.base import is_of_node
+from keelfs.raft.log.base import is_cluster_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import NodeIdentity, create, load_identity, load_or_create
 from keelfs.raft.log.wal import Wal
@@ -52,7 +52,7 @@ def bootstrap(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> Me
 
 def ensure_founded(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> bool:
     """Found the cluster unless the directory already belongs to one. Return whether this call founded it."""
-    if is_of_node(disk, DIRECTORY):
+    if is_cluster_node(disk, DIRECTORY):
         with pytest.raises(Refused, match="belongs to a cluster"):
             bootstrap(disk, state_index, state_term)
         return False
@@ -204,7 +204,7 @@ def test_a_joining_node_gets_the_cluster_id_and_its_own_node_id(tmp_path: Path) 
         join_cluster(RealDisk(), str(tmp_path / "a"), CLUSTER)
 
 
-def test_a_prepared_directory_starts_without_members() -> None:
+def test_a_directory_prepared_for_joining_starts_without_members() -> None:
     disk = FaultyDisk()
     raft_log = opened(disk, identity=join(disk))
     assert (raft_log.membership, raft_log.last_index, raft_log.term) == (Membership(), 0, 0)

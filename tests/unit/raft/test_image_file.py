@@ -217,7 +217,7 @@ def large() -> tuple[ImageMeta, bytes]:
 
 
 def receive(incoming: IncomingImage, data: bytes, piece: int, stop: int = FILE_MAX) -> None:
-    while not incoming.whole and incoming.offset < stop:
+    while not incoming.is_complete and incoming.offset < stop:
         offset = incoming.offset
         assert incoming.write(offset, data[offset : offset + piece]) > offset
 
@@ -299,7 +299,7 @@ def test_a_power_loss_while_receiving_loses_at_most_one_piece(large: tuple[Image
             try:
                 incoming = IncomingImage(disk, DIRECTORY, info)
                 assert incoming.offset >= durable - PIECE_MAX, f"seed {seed}"
-                while not incoming.whole:
+                while not incoming.is_complete:
                     offset = incoming.offset
                     incoming.write(offset, data[offset : offset + rng.choice([PIECE_MAX, 400_000])])
                     durable = incoming.offset

@@ -106,7 +106,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
     ("resent", "surviving"),
     [pytest.param(1, [1, 2, 3, 4, 6], id="loses-write-5"), pytest.param(0, [1, 2, 3, 4, 5, 6], id="control")],
 )
-def test_entries_that_the_leader_resends_erase_an_acknowledged_write(
+def test_stock_pysyncobj_loses_an_acknowledged_write_when_entries_are_resent(
     cluster: Cluster, resent: int, surviving: list[int]
 ) -> None:
     leader = cluster.settle(*NAMES)
@@ -118,7 +118,7 @@ def test_entries_that_the_leader_resends_erase_an_acknowledged_write(
     cluster.tick(leader)
     cluster.deliver(leader, follower)
 
-    # The first confirmation sets the leader back, so it sends [3, 4] and [5] again. The others commit all five writes.
+    # The first reply rewinds the leader's next index, so it resends [3, 4] and [5]. The other replies commit all five writes.
     cluster.deliver(follower, leader, 1)
     cluster.tick(leader)
     cluster.deliver(follower, leader)

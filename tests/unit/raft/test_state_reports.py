@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keelfs.raft.consensus.messages import DivergenceNotice, StateReport
-from keelfs.raft.consensus.state_reports import KEPT, StateReports
+from keelfs.raft.consensus.state_reports import MARKERS_MAX, StateReports
 from keelfs.raft.errors import LogCorrupt, StateWrong
 from keelfs.raft.offline import diverged
 from tests.kit.servers.faulty_disk import FaultyDisk
@@ -44,13 +44,13 @@ def test_nodes_that_differ_from_a_majority_of_voters_are_judged_wrong(
 
 def test_only_recent_indexes_and_each_nodes_first_report_are_kept() -> None:
     reports = StateReports()
-    for index in range(1, 3 * KEPT):
+    for index in range(1, 3 * MARKERS_MAX):
         reports.report("n1", index, b"a")
         reports.report("n1", index, b"b")
-    assert [index for index in range(3 * KEPT) if reports.at(index)] == list(range(2 * KEPT, 3 * KEPT))
-    assert reports.at(2 * KEPT) == {"n1": b"a"}
+    assert [index for index in range(3 * MARKERS_MAX) if reports.at(index)] == list(range(2 * MARKERS_MAX, 3 * MARKERS_MAX))
+    assert reports.at(2 * MARKERS_MAX) == {"n1": b"a"}
     reports.forget("n1")
-    assert reports.at(2 * KEPT) == {}
+    assert reports.at(2 * MARKERS_MAX) == {}
 
 
 # -- the node --------------------------------------------------------------------------------------------------------------

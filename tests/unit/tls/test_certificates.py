@@ -6,7 +6,6 @@ import datetime
 import os
 import ssl
 import stat
-import threading
 import time
 from pathlib import Path
 
@@ -376,8 +375,9 @@ def test_contexts_are_rebuilt_only_when_the_files_change_and_are_valid(
     assert contexts.server() is first
     assert caplog.text.count("cannot be used") == 1
     Path(files.cert).write_bytes((made / "n1.crt").read_bytes())
-    assert contexts.server() is not first
-    assert threading.active_count() >= 1
+    rebuilt = contexts.server()
+    assert rebuilt is not first
+    assert contexts.server() is rebuilt
 
 
 def test_an_expired_ca_is_tolerated_next_to_a_valid_one(files: TlsFiles, made: Path, tmp_path: Path) -> None:

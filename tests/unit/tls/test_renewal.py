@@ -20,7 +20,10 @@ DAY_S = 86400
 
 
 def aged(directory: Path, days: int) -> Path:
-    """Create certificates that are valid for 300 days and were issued `days` ago. Return the path of the node's."""
+    """Create certificates that are valid for 300 days and were issued `days` days ago.
+
+    Returns the path of the node's certificate.
+    """
     make_all(directory, ["n1"], ["10.0.0.1"], ["admin", "guest"], days=300, clock=lambda: time.time() - days * DAY_S)
     return directory / "n1.crt"
 
@@ -39,7 +42,7 @@ async def test_a_server_renews_its_own_and_the_admin_certificate_and_keeps_its_k
         await until(lambda: days_left(node) == days_left(tmp_path / "admin.crt") == 300)
     assert (days_left(tmp_path / "guest.crt"), describe(node).hosts) == (90, ("10.0.0.1",))
     assert (tmp_path / "n1.key").read_bytes() == key
-    assert contexts.standing().own.expires_s == describe(node).not_after.timestamp()
+    assert contexts.status().own.expires_s == describe(node).not_after.timestamp()
 
 
 def test_a_server_that_was_off_for_years_renews_before_it_starts(tmp_path: Path) -> None:
@@ -74,4 +77,4 @@ def test_a_renewal_adds_hosts_to_a_node_and_refuses_them_for_a_client(tmp_path: 
 def test_an_expiring_node_certificate_is_first_a_warning_and_then_urgent(days: int, warnings: int, problems: int) -> None:
     end_s = days * DAY_S
     node = admin_pb2.StatusReply(name="n1", certificate_expires_s=end_s, certificate_expiring=is_near(end_s, 0))
-    assert (len(certificate_use.warnings([node])), len(certificate_use.urgent([node]))) == (warnings, problems)
+    assert (len(certificate_use.warnings([node])), len(certificate_use.urgent_problems([node]))) == (warnings, problems)

@@ -28,4 +28,4 @@ async def test_export_follows_no_link_to_the_blobs_of_another_tenant(
         await names.mknod((await names.mkdir(top, b"blobs", 0o777, 0, root)).ino, b"blob", 0o100644, 0, 0, root)
         await names.symlink(snapshots.ino, b"link", b"../blobs/blob", root)
         with contextlib.nullcontext() if is_followed else pytest.raises(Skipped, match="leads out"):
-            await TransferTree(paths).linked(b"/" + above + b"/snapshots", [b"link"])
+            await TransferTree(paths).resolve_link(b"/" + above + b"/snapshots", [b"link"])

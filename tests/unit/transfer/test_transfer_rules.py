@@ -21,7 +21,7 @@ from keelfs.core.data import sources
 from keelfs.core.entry import SetVolume
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import HttpResponse
-from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+from keelfs.objects.foreign.bucket import ForeignBucket, ForeignObject
 from keelfs.objects.layout import Origin
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.transfer import importing
@@ -53,7 +53,7 @@ def test_a_path_that_is_not_a_valid_key_is_skipped(names: list[bytes]) -> None:
 
 @given(st.sets(st.text("a./0", min_size=1, max_size=4), max_size=30))
 def test_a_key_that_is_also_a_directory_prefix_is_reported_as_a_clash(keys: set[str]) -> None:
-    clashes, listing = Clashes(), [*(Foreign(key, 1, 0, "", "") for key in sorted(keys)), None]
+    clashes, listing = Clashes(), [*(ForeignObject(key, 1, 0, "", "") for key in sorted(keys)), None]
     decided = sorted((foreign.key, clash) for listed in listing for foreign, clash in clashes.add(listed))
     assert decided == [(key, any(other.startswith(f"{key}/") for other in keys)) for key in sorted(keys)]
 
@@ -137,7 +137,7 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
         answers.append(
             HttpResponse(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
         )
-    tree.find.return_value, tree.unnamed.return_value = None, nullcontext(mock.AsyncMock())
+    tree.find.return_value, tree.create_unnamed.return_value = None, nullcontext(mock.AsyncMock())
     bucket = ForeignBucket(BucketUrl.of("s3://lake"))
     bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)

@@ -87,7 +87,7 @@ class ClusterProbes:
         return self._probes.start(ask, steps)
 
     def _roles(self) -> set[Role] | None:
-        """The caller's roles on the admin port; None if they are not known."""
+        """Probe the caller's credentials, and return its roles on the admin port, or None if they are unknown."""
         probes, tls, token = self._probes, self._remote.tls, self._remote.token
         if token is not None:
             if token.path is not None:
@@ -116,7 +116,7 @@ class ClusterProbes:
         return None
 
     def _fetch_view(self) -> ClusterView | facts.Unknown:
-        view = self._probes.start(partial(cluster_view.look_at_groups, self._remote.admins, self._client), steps=4).result()
+        view = self._probes.start(partial(cluster_view.query_all_groups, self._remote.admins, self._client), steps=4).result()
         if isinstance(view, facts.Unknown) or not view.cluster_id:  # only the first Raft group reports the ID
             return view
         if self._remote.cluster_id not in ("", *(group.cluster_id for group in view.groups)):
@@ -176,7 +176,7 @@ class ClusterProbes:
         """Probe the nodes of an additional Raft group, which has its own ports but runs on the first group's machines."""
         for node in view.nodes:
             if node.answers:
-                client = parse_address(node.client).told_by(self._remote.clients[0])
+                client = parse_address(node.client).as_reported_by(self._remote.clients[0])
                 self._observe_node(f"{node.name}, group {view.group}", str(client), node.admin, node.peer)
                 self.replies[f"status-{node.name}-group-{view.group}"] = self._ask(node.admin, AdminClient.status)
                 self.replies[f"members-{node.name}-group-{view.group}"] = self._ask(node.admin, AdminClient.members)

@@ -50,7 +50,7 @@ def certificate(chain: Sequence[Certificate], ca: Path) -> facts.CertificateFact
 
 
 def token(text: str) -> facts.TokenFacts:
-    """The facts about a token. Raises Denied."""
+    """Return the facts about a token. Raises Denied."""
     parsed = tokens.parse(text)
     return facts.TokenFacts(parsed.identity, parsed.starts_s, parsed.expires_s, time.time())
 

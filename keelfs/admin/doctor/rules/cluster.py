@@ -11,7 +11,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.admin.node.health import HealthVerdict, is_outage, judge, summary
-from keelfs.admin.node.problems import OF_BACKUPS, OF_MIRRORS, Level, ProblemKind
+from keelfs.admin.node.problems import BACKUP_KINDS, MIRROR_KINDS, Level, ProblemKind
 from keelfs.base.wording import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
@@ -33,7 +33,7 @@ def _findings(verdict: HealthVerdict, kinds: Container[ProblemKind]) -> Verdicts
 
 def health(fact: facts.HealthFacts) -> Verdicts:
     view, verdict = fact.view, judge(fact.view)
-    yield from _findings(verdict, {*ProblemKind} - {*OF_BACKUPS, *OF_MIRRORS})
+    yield from _findings(verdict, {*ProblemKind} - {*BACKUP_KINDS, *MIRROR_KINDS})
     if not verdict.problems and view.others:
         yield ok(f"{summary(view)}, {verdict.may_lose} voters may fail")
     elif not verdict.problems:
@@ -44,7 +44,7 @@ def health(fact: facts.HealthFacts) -> Verdicts:
 
 def backups(fact: facts.HealthFacts) -> Verdicts:
     volumes = fact.view.every_backup
-    findings = list(_findings(judge(fact.view), OF_BACKUPS))
+    findings = list(_findings(judge(fact.view), BACKUP_KINDS))
     yield from findings
     if disabled := [backup.volume for backup in volumes if backup.store and not backup.interval_s]:
         more = f" and {len(disabled) - _NAMED_MAX} more" if len(disabled) > _NAMED_MAX else ""
@@ -123,7 +123,7 @@ def versions(fact: facts.Versions) -> Verdicts:
 
 
 def mirror(fact: facts.HealthFacts) -> Verdicts:
-    findings = list(_findings(judge(fact.view), OF_MIRRORS))
+    findings = list(_findings(judge(fact.view), MIRROR_KINDS))
     yield from findings
     mirrors = (group.status_of(group.leader).evidence.mirror for group in fact.view.groups)
     slowest = max(mirrors, key=lambda status: status.lag_ms)

@@ -66,7 +66,7 @@ def set_nodes(
 
 
 def describe(group: admin_pb2.RaftGroup, client: AdminClient) -> dict[str, Any]:
-    """A group as JSON (schema in docs/reference/json.md)."""
+    """Return a Raft group as JSON (schema in docs/reference/json.md)."""
     from keelfs.admin.node import groups
 
     try:

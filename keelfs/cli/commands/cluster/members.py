@@ -50,16 +50,16 @@ def remove(
     from keelfs.admin.node import group_directory, groups, joining, revoking
 
     with cluster_client(server, admin_at) as client:
-        membership, other_groups = client.members(), groups.with_member(client, name)
+        membership, other_groups = client.members(), groups.groups_with_member(client, name)
         if joining.find(membership, name) is None and not other_groups:
             names = ", ".join(member.name for member in membership.members)
             raise ClientError(f"there is no node {name!r} in the cluster; its nodes are {names}", exit_code=ExitCode.USAGE)
         if not force:
-            groups.require_not_last(other_groups, name)
+            groups.require_other_voter(other_groups, name)
         has_grant = False  # nodes have grants if the cluster has mirrors
         with suppress(ClientError):
             has_grant = bool(client.grants(NODE + name).grants_json)
-        # Remove the node from the first Raft group first. Otherwise it would rejoin the other groups.
+        # Begin with the first Raft group. Otherwise the node would rejoin the other groups.
         if joining.find(membership, name) is not None:
             client.remove_member(name, force=force)
         groups.remove_node(other_groups, name, force=force)
@@ -113,9 +113,9 @@ def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:
 
     with cluster_client(server, admin_at) as client:
         clients = client.each_group()
-        # The first group comes last, because the other groups must stay able to copy its catalog.
+        # Finalize the first Raft group last, because the other groups must stay able to copy its catalog.
         for number in sorted(clients, reverse=True):
-            with groups.named(number, clients):
+            with groups.errors_with_group(number, clients):
                 reply = clients[number].finalize()
     if reply.format == reply.format_before:
         say(f"the state already has the newest format, {reply.format}")

@@ -10,7 +10,7 @@ from keelfs.base.console import command, emit_fields, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.command import Group
-from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, client_for_node, settings_given
+from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, client_for_node, settings_from_options
 from keelfs.cli.commands.shared_options import GroupOption, GroupsOption
 from keelfs.config.target import server_admin_addresses
 
@@ -19,8 +19,8 @@ def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess], 
     """Create a cluster: a directory becomes its first node. The directory of a single server keeps its volumes."""
     from keelfs.admin.node import group_directory, node_directory
 
-    node_directory.found(data, settings_given(at, access))
-    group_directory.want(data, groups)
+    node_directory.found_new_cluster(data, settings_from_options(at, access))
+    group_directory.request_groups(data, groups)
     say(f"{data} is node {at.name}, the first of a new cluster; start it with: {node_directory.how_to_start(data)}")
 
 
@@ -35,7 +35,7 @@ def add(
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
     from keelfs.admin.node import joining, node_directory
 
-    node = settings_given(at, access, server_admin_addresses(server, server_admin))
+    node = settings_from_options(at, access, server_admin_addresses(server, server_admin))
     with client_for_node(node, server, server_admin) as client:
         joining.add(client, data, node)
         say(f"node {at.name} is a learner of the cluster; start it with: {node_directory.how_to_start(data)}")
@@ -50,7 +50,7 @@ def waive(
     """Let a stopped node skip a log entry that it cannot apply. Do this on every node, then start them."""
     from keelfs.admin.node import group_directory, node_directory
 
-    data = group_directory.chosen(data, group)[group]
+    data = group_directory.select_directories(data, group)[group]
     node_directory.waive(data, index)
     say(f"the node in {data} will skip what fails in entry {index}; run the same command on every node, then start them all")
 
@@ -66,7 +66,7 @@ def recover(
     """Recover from the loss of a majority, by continuing with one node. Acknowledged changes may be lost."""
     from keelfs.admin.node import group_directory, node_directory, revoking
 
-    directories = group_directory.chosen(data, group)
+    directories = group_directory.select_directories(data, group)
     # Read all directories before changing any of them.
     survivors = {number: node_directory.survivor_of(directory) for number, directory in directories.items()}
     removal = group_directory.removal_advice(directories.keys())
@@ -74,7 +74,7 @@ def recover(
         for number, survivor in sorted(survivors.items()):
             emit_fields(
                 (
-                    *((("Raft group", number),) if group_directory.further(data) else ()),
+                    *((("Raft group", number),) if group_directory.additional_groups(data) else ()),
                     ("node", survivor.name),
                     ("cluster", survivor.identity.cluster_id),
                     (
@@ -95,7 +95,7 @@ def recover(
             exit_code=ExitCode.USAGE,
         )
     for path in directories.values():
-        old, new = node_directory.go_alone(path)
+        old, new = node_directory.recover_alone(path)
         say(
             f"{path} is now a cluster of its own: node {new.name}, cluster {new.identity.cluster_id}, with everything up to "
             f"index {old.last_index} of term {old.last_term}. Start it with: {node_directory.how_to_start(data)}"

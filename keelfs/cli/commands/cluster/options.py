@@ -73,7 +73,7 @@ def client_for_node(node: NodeSettings, server: str, admin_at: str) -> Iterator[
     tls = settings().tls_files(addresses) or _fallback_tls(node)
     try:
         with contextlib.closing(AdminClient(addresses, tls=tls, insecure=node.insecure or settings().insecure)) as client:
-            node_tls = ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
+            node_tls = ClientTlsFiles.from_options(node.tls_ca, node.tls_cert, node.tls_key)
             if tls != node_tls:
                 _require_trust(client, node.name, node_tls)
             yield client
@@ -106,7 +106,7 @@ def _require_trust(client: AdminClient, name: str, tls: ClientTlsFiles | None) -
 
 
 def _connection_failure(client: AdminClient, name: str) -> ClientError | None:
-    """Return the error if `client` cannot connect, or None. A call that is denied for lack of a grant has connected."""
+    """Return the error if `client` cannot connect, or None. A denial for lack of a grant counts as a successful connection."""
     try:
         client.grants(NODE + name)  # a node may always list its own grants, so the server logs no denial
     except ClientError as error:
@@ -125,7 +125,7 @@ def _fallback_tls(node: NodeSettings) -> ClientTlsFiles | None:
     return ClientTlsFiles(Path(node.tls_ca), cert, key)
 
 
-def settings_given(node_addresses: NodeAddresses, access: NodeAccess, cluster: tuple[str, ...] = ()) -> NodeSettings:
+def settings_from_options(node_addresses: NodeAddresses, access: NodeAccess, cluster: tuple[str, ...] = ()) -> NodeSettings:
     """Build a node's settings from the command line. Raises ClientError.
 
     `cluster` has the admin addresses of the servers that the node joins or mirrors, if any.
@@ -139,7 +139,7 @@ def settings_given(node_addresses: NodeAddresses, access: NodeAccess, cluster: t
         admin=node_addresses.admin,
         peer=node_addresses.peer,
         advertise=(access.advertise_client, access.advertise_admin, access.advertise_peer),
-        tls=tls_given(access, node_addresses.name),
+        tls=tls_from_options(access, node_addresses.name),
         insecure=access.insecure,
     )
     if access.certs and not access.tls_cert:
@@ -156,7 +156,7 @@ def settings_of(data: Path, node_addresses: NodeAddresses, access: NodeAccess, s
     from keelfs.admin.node import node_settings
 
     node = (
-        settings_given(node_addresses, access, source)
+        settings_from_options(node_addresses, access, source)
         if node_addresses.name or node_addresses.client
         else node_settings.read(data)
     )
@@ -179,7 +179,7 @@ def _require_certificate(path: Path, name: str) -> None:
         return  # reported when the file is read
 
 
-def tls_given(access: NodeAccess, name: str) -> TlsFiles | None:
+def tls_from_options(access: NodeAccess, name: str) -> TlsFiles | None:
     """Return the node's TLS files from --certs and the --tls-* options, or None if there are none. Raises ClientError."""
     from keelfs.tls.contexts import TlsFiles
 

@@ -22,7 +22,7 @@ _DIFFERENCES_SHOWN: Final = 10
 
 
 def describe(comparison: Comparison) -> dict[str, Any]:
-    """A comparison as JSON (schema in docs/reference/json.md)."""
+    """Return a comparison as JSON (schema in docs/reference/json.md)."""
     return {
         "index": comparison.index,
         "equal": comparison.equal,
@@ -48,7 +48,7 @@ def verify(
         raise ClientError(f"--after takes a key in hexadecimal, not {after!r}", exit_code=ExitCode.USAGE) from None
     comparisons, code = {}, ExitCode.OK
     with cluster_client(server, admin_at) as cluster:
-        clients = groups.chosen(cluster, group)
+        clients = groups.select_clients(cluster, group)
         if after and len(clients) > 1:
             raise ClientError("--after needs --group", exit_code=ExitCode.USAGE)
         for number, client in clients.items():

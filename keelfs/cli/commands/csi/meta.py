@@ -17,7 +17,7 @@ from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
 
 if TYPE_CHECKING:
-    from keelfs.csi.meta.backups import Values
+    from keelfs.csi.meta.backups import BackupValues
 
 _RETRY_DELAY_S: Final = 1.0
 
@@ -96,17 +96,17 @@ def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:
 
     The server itself would exit, and leave no running container in which the operator could confirm it.
     """
-    from keelfs.admin.node.node_directory import explained
+    from keelfs.admin.node.node_directory import translating_errors
     from keelfs.metaserver import copy_guard
 
-    with explained(data):
+    with translating_errors(data):
         if copy_guard.is_copy(data):
             say(copy_guard.refusal(data, f"kubectl -n {namespace} exec {pod} -c join -- rm {data / copy_guard.FILE_NAME}"))
         while copy_guard.is_copy(data):
             time.sleep(_RETRY_DELAY_S)
 
 
-def _read_backup_values(file: Path) -> Values:
+def _read_backup_values(file: Path) -> BackupValues:
     try:
         values = json.loads(file.read_bytes())
         stores, restore = values["stores"], str(values["restore"])
@@ -115,10 +115,10 @@ def _read_backup_values(file: Path) -> Values:
     return _parse_backup_values(stores, restore)
 
 
-def _parse_backup_values(stores: list[str], restore: str) -> Values:
+def _parse_backup_values(stores: list[str], restore: str) -> BackupValues:
     """Parse the backup options. `restore` is TICKET[@TIME]: one value, so an old time cannot apply to a later restore."""
     from keelfs.cli.commands.backup import time_ns
-    from keelfs.csi.meta.backups import Values
+    from keelfs.csi.meta.backups import BackupValues
 
     ticket, _, until = restore.partition("@")
-    return Values(stores, ticket, time_ns(until) if until else 0)
+    return BackupValues(stores, ticket, time_ns(until) if until else 0)

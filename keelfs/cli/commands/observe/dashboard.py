@@ -82,7 +82,7 @@ def dashboard(
 
         def ready() -> None:
             _announce(origin, web_app.logins, tls, allow_actions)
-            ReadyPipe(ready_fd).tell()
+            ReadyPipe(ready_fd).report_ready()
 
         async def run() -> None:
             async with serving_in_client(metrics, BASIC, None):
@@ -121,7 +121,7 @@ def _require_role(clients: Clients) -> None:
     """Check the dashboard's role with a status call, which requires the same role. If the cluster is down, only warn."""
     clients.find_groups(clients.borrowed)  # so that visitors can log in while the first Raft group is down
     try:
-        with contextlib.closing(clients.patient()) as client:
+        with contextlib.closing(clients.unpooled()) as client:
             client.status()
     except ClientError as error:
         if error.exit_code != ExitCode.UNAVAILABLE:
@@ -141,6 +141,6 @@ def _announce(origin: str, logins: Logins, tls: ClientTlsFiles | None, allow_act
     if {"JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"} & os.environ.keys() and not sys.stdout.isatty():
         return
     with contextlib.suppress(ClientError):  # a node's certificate cannot sign a login
-        code = logins.offer(sign_login(tls, time.time(), actions=allow_actions))
+        code = logins.create_link(sign_login(tls, time.time(), actions=allow_actions))
         say(f"this link logs you in, once, within {LINK_S / 60:.0f} minutes:")
         show(f"{origin}/login?code={code}")

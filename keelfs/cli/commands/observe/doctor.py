@@ -10,10 +10,10 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from keelfs.admin.doctor.bundle import CONTAINS
+from keelfs.admin.doctor.bundle import CONTENTS_NOTICE
 from keelfs.admin.doctor.checks import CHECKS
 from keelfs.admin.doctor.examination import examine
-from keelfs.admin.doctor.probe import in_child
+from keelfs.admin.doctor.probe import run_in_child
 from keelfs.base.console import emit_json, say, show
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
@@ -40,13 +40,13 @@ def doctor(
     cluster has no leader or no majority."""
     if (limit_s := parse_duration(timeout)) <= 0:
         raise typer.BadParameter("--timeout must be more than 0")
-    document = in_child(partial(examine, target, admin_at, limit_s, Path(bundle) if bundle else None))
+    document = run_in_child(partial(examine, target, admin_at, limit_s, Path(bundle) if bundle else None))
     if as_json:
         emit_json(document)
     else:
         _show(document)
     if bundle:
-        say(f"wrote {bundle}. {CONTAINS}")
+        say(f"wrote {bundle}. {CONTENTS_NOTICE}")
     raise typer.Exit(document["exit_code"])
 
 

@@ -54,7 +54,7 @@ class Selection:
     errors: Annotated[bool, typer.Option("--errors", help="Only operations that fail.")] = False
 
     def filter(self, mountpoint: Path) -> Filter:
-        """The filter that the options describe. Raises a usage error."""
+        """Return the filter that the options describe. Raises a usage error."""
         operations = [name for name in self.operation.split(",") if name]
         if unknown := [name for name in operations if name not in GROUPS]:
             raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
@@ -93,7 +93,7 @@ _KEYS: Final[dict[By, Callable[[LoggedOperation], str]]] = {
 
 
 def describe(batch: OperationBatch, by: Sequence[By], top: int) -> dict[str, Any]:
-    """The profile, as `--json` writes it."""
+    """Return the profile, as `--json` writes it."""
     since_ns, until_ns = batch.span_ns
     return {
         "seconds": (until_ns - since_ns) / 1e9,
@@ -173,7 +173,7 @@ def _process_labels(operations: Sequence[LoggedOperation]) -> dict[str, str]:
 
 
 def as_object(op: LoggedOperation) -> dict[str, Any]:
-    """An operation, as `--json` writes it."""
+    """Return an operation, as `--json` writes it."""
     facts = op._asdict()
     del facts["weight"]
     return facts

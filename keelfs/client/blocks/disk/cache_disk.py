@@ -214,7 +214,7 @@ class CacheDisk:
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
         self.health.note_damage()
         if not key.endswith(UNVERIFIED):  # otherwise any group member could take the disk out of service
-            self.health.blame(DAMAGE, "many of its files are damaged")
+            self.health.record_fault(DAMAGE, "many of its files are damaged")
         self.remove(key)
 
     def remove(self, key: str) -> None:
@@ -283,11 +283,11 @@ class CacheDisk:
     def prepare(self) -> None:
         """Create the directory, and record this process's limit. Raises OSError if the directory cannot be created."""
         self.reopen()
-        with contextlib.suppress(OSError):  # `tend` and `put` report it
+        with contextlib.suppress(OSError):  # `maintain` and `put` report the error later
             self.usage.take(self._root, 0)
         os.makedirs(self._root, mode=0o700, exist_ok=True)
 
-    def tend(self) -> None:
+    def maintain(self) -> None:
         """Do a tick's share of counting and evicting. It creates nothing, so it does not get in the way of `rm -r`."""
         try:
             self.usage.sweep()
@@ -314,10 +314,10 @@ class CacheDisk:
 
     def _failed(self, error: OSError, size: int = 0) -> None:
         if error.errno in NO_SPACE:
-            self.space.ran_out(size)
+            self.space.mark_full(size)
         elif error.errno not in _HARMLESS:
             _log.warning("cannot use a file of the block cache", directory=str(self.directory), error=str(error))
-            self.health.blame(ERROR, f"it fails: {error.strerror}")
+            self.health.record_fault(ERROR, f"it fails: {error.strerror}")
 
 
 def _record_use(file: int | str, use: BlockUse) -> None:

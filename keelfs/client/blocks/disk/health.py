@@ -61,14 +61,14 @@ class DiskHealth:
         finally:
             lock.release()
 
-    def blame(self, score: int, fault: str) -> None:
+    def record_fault(self, score: int, fault: str) -> None:
         self._score += score
         self._fault = fault
 
     def note_damage(self) -> None:
         self._damaged_until = self.ticks + _DAMAGE_REPORTED_TICKS
 
-    def forgive(self) -> None:
+    def clear_faults(self) -> None:
         self._score = 0
 
     def tick(self) -> str:

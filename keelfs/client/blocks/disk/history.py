@@ -14,9 +14,9 @@ from typing import Final
 
 from keelfs.base.local_files import open_fd
 from keelfs.client.blocks.disk.files import OPEN_FLAGS
-from keelfs.client.blocks.disk.policy import Past
+from keelfs.client.blocks.disk.policy import PastReads
 
-_SLOT: Final = struct.Struct("<Qqq")  # the hash of a name, and a Past
+_SLOT: Final = struct.Struct("<Qqq")  # the hash of a name, and its PastReads
 _BYTES_PER_SLOT: Final = 64 << 10  # of the cache's limit
 _SLOTS_MIN: Final = 1 << 14
 _SLOTS_MAX: Final = 1 << 24
@@ -29,16 +29,16 @@ class ReadHistory:
         self._path = path
         self._slots = min(max(limit_bytes // _BYTES_PER_SLOT, _SLOTS_MIN), _SLOTS_MAX)
 
-    def past(self, name: str) -> Past:
+    def past(self, name: str) -> PastReads:
         hashed, offset = self._place(name)
         with contextlib.suppress(OSError, struct.error):
             with open_fd(self._path, os.O_RDONLY | OPEN_FLAGS) as fd:
                 stored_hash, *times = _SLOT.unpack(os.pread(fd, _SLOT.size, offset))
             if stored_hash == hashed:
-                return Past(*times)
-        return Past()
+                return PastReads(*times)
+        return PastReads()
 
-    def note(self, name: str, past: Past) -> None:
+    def note(self, name: str, past: PastReads) -> None:
         hashed, offset = self._place(name)
         with (
             contextlib.suppress(OSError, struct.error),

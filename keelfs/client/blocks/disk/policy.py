@@ -49,14 +49,14 @@ class BlockUse(NamedTuple):
         return self.at_ns - self.at_ns % 1000 + _MARKS[self.reads]
 
 
-class Past(NamedTuple):
+class PastReads(NamedTuple):
     """The times of the last two reads of a block that is not cached, or 0 if unknown."""
 
     last_ns: int = 0
     earlier_ns: int = 0
 
-    def after_miss(self, now_ns: int, grain_ns: int) -> Past:
-        return self if abs(now_ns - self.last_ns) < grain_ns else Past(now_ns, self.last_ns)
+    def after_miss(self, now_ns: int, grain_ns: int) -> PastReads:
+        return self if abs(now_ns - self.last_ns) < grain_ns else PastReads(now_ns, self.last_ns)
 
 
 class Candidate(NamedTuple):
@@ -75,7 +75,7 @@ def grain_ns(limit_bytes: int) -> int:
     return min(max(limit_bytes // (10 << 30), 1), 60) * SECOND_NS
 
 
-def first_use(reason: OfferReason, past: Past, now_ns: int) -> BlockUse:
+def first_use(reason: OfferReason, past: PastReads, now_ns: int) -> BlockUse:
     """The initial record of use for a block that enters the cache."""
     if reason is OfferReason.WRITTEN:
         return BlockUse(now_ns - KEPT_NS[0], 0)
@@ -91,7 +91,7 @@ def after_read(use: BlockUse, now_ns: int, grain_ns: int) -> BlockUse | None:
     return BlockUse(now_ns, min(use.reads + 1, REUSED))
 
 
-def victim(oldest: Iterable[Candidate], reason: OfferReason, past: Past, now_ns: int, grain_ns: int) -> Candidate | None:
+def victim(oldest: Iterable[Candidate], reason: OfferReason, past: PastReads, now_ns: int, grain_ns: int) -> Candidate | None:
     """Choose the block to evict. Return None if the new block should not be admitted."""
 
     def is_evictable(candidate: Candidate) -> bool:
@@ -124,8 +124,9 @@ class EvictionPool:
             del candidates[_POOL_MAX:]
 
     def oldest(self, look_up: Callable[[str], Candidate | None]) -> list[Candidate]:
-        """Return the oldest file of each list. `look_up` returns a file's current state, or None if it is no longer a
-        candidate.
+        """Return the oldest file of each list.
+
+        `look_up` returns a file's current state, or None if the file is no longer a candidate.
         """
         for candidates in self._lists:
             while candidates and (current := look_up(candidates[0].path)) != candidates[0]:

@@ -15,7 +15,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.health import DiskHealth
 from keelfs.client.blocks.disk.history import ReadHistory
-from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, Past
+from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, PastReads
 from keelfs.client.blocks.disk.usage import CacheUsage
 
 _SAMPLES_PER_VICTIM: Final = 8
@@ -86,7 +86,7 @@ class CacheSpace:
         finally:
             self._writing.discard(path)
 
-    def ran_out(self, size: int) -> None:
+    def mark_full(self, size: int) -> None:
         """Mark the disk as too full for `size` bytes, and warn the first time."""
         if not self.is_full:
             _log.warning(
@@ -107,7 +107,7 @@ class CacheSpace:
             with self._health.holding(self._lock):  # lock per eviction, so that new blocks need not wait
                 if self._usage.excess() <= 0 and size <= 0 and inodes <= 0:
                     return
-                if (victim := policy.victim(self._oldest(), OfferReason.WARMED, Past(), 0, 0)) is None:
+                if (victim := policy.victim(self._oldest(), OfferReason.WARMED, PastReads(), 0, 0)) is None:
                     return
                 self._usage.add((victim.path, -self._evict(victim)))
             size, inodes = size - victim.size, inodes - 1
@@ -122,13 +122,13 @@ class CacheSpace:
         if not missing:
             if size <= 0 or (deficit.size + size <= 0 and deficit.inodes < 0):
                 self._found_none = False
-                return policy.first_use(reason, Past(), self._now_ns())
+                return policy.first_use(reason, PastReads(), self._now_ns())
             self._usage.add((path, -size))
         if reason is OfferReason.WRITTEN or size > self._usage.limit:
             return None
         if reason is not OfferReason.WARMED and self._is_still_all_pinned():
             if not missing:
-                self.ran_out(size)
+                self.mark_full(size)
             return None
         if not (oldest := self._oldest()) and missing:  # another program has removed the files
             self._usage.sweep(at_once=True)
@@ -138,7 +138,7 @@ class CacheSpace:
         use = self._replace(oldest, path, part, size, needed, reason)
         self._found_none = use is None and not oldest
         if use is None and not oldest and (deficit.size + size > 0 or deficit.inodes >= 0):
-            self.ran_out(size)
+            self.mark_full(size)
         return use
 
     def _is_still_all_pinned(self) -> bool:
@@ -181,7 +181,7 @@ class CacheSpace:
         freed = files.unlink(victim.path)
         self.evictions += 1
         if victim.use.reads:
-            self._history().note(victim.path[len(self._top) :], Past(victim.use.at_ns))
+            self._history().note(victim.path[len(self._top) :], PastReads(victim.use.at_ns))
         with contextlib.suppress(OSError):
             os.rmdir(os.path.dirname(victim.path))
         return freed

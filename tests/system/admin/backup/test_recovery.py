@@ -1,5 +1,6 @@
-"""Disaster recovery with real servers, mounts and commands: the object store suffices to restore a cluster (invariants B1 to
-B5).
+"""Disaster recovery with real servers, mounts and commands.
+
+The object store alone is enough to restore a cluster (invariants B1 to B5).
 """
 
 from __future__ import annotations
@@ -64,11 +65,11 @@ def restore(cluster: Cluster, *options: object) -> str:
     return stderr
 
 
-def collect(cluster: Cluster) -> None:
+def collect_garbage(cluster: Cluster) -> None:
     keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
 
 
-def copy_of(cluster: Cluster, backup: str, name: str) -> Path:
+def mount_restored_copy(cluster: Cluster, backup: str, name: str) -> Path:
     keelfs("backup", "restore", cluster.url, cluster.url_of(name), "--backup", backup)
     return cluster.mount(name, url=cluster.url_of(name))
 
@@ -182,13 +183,13 @@ def test_listed_backups_stay_restorable_after_the_cluster_is_rolled_back(home: P
         assert os.listdir(cluster.mount("mnt")) == ["yesterday"]
         (root / "yesterday").unlink()
         cluster.unmount("mnt")
-        collect(cluster)
+        collect_garbage(cluster)
         with cluster.admin() as client:
             client.flush_backups()
         names = [backup["name"] for backup in keelfs_json("backup", "list", cluster.url) if backup["name"] != "latest"]
         assert names[0] == listed
         for index, name in enumerate(names):
-            copy = copy_of(cluster, name, f"copy{index}")
+            copy = mount_restored_copy(cluster, name, f"copy{index}")
             expected = {"yesterday": OLD, "today": NEW} | ({"tonight": NEW + OLD} if index else {})
             assert {path.name: path.read_bytes() for path in copy.iterdir()} == expected
             cluster.unmount(copy.name)
@@ -197,7 +198,7 @@ def test_listed_backups_stay_restorable_after_the_cluster_is_rolled_back(home: P
         assert len(names) == 2
         cluster.mount("mnt")
         wait_for(lambda: not cluster.objects(f"*_0_{len(OLD)}"), "the delete queue to go on")
-        collect(cluster)
+        collect_garbage(cluster)
         # A server on an old copy does not know that it has skipped the slice numbers of these objects, so they remain.
         assert rollback == "old copy" or not cluster.objects("*_0_*")
 
@@ -281,7 +282,7 @@ def test_the_old_cluster_writes_no_backups_after_its_restored_copy_took_over(hom
         old.server.kill()
         restore(new)
         back_up(new)
-        new.server.stop()  # it would go on writing
+        new.server.stop()  # otherwise it would keep writing backups
         written = sorted((home / "objects").rglob("*"))
         old.server.start()
         wait_for(lambda: "has taken over these backups" in keelfs("status", old.address).stdout, "the old one to notice")

@@ -36,7 +36,7 @@ def test_fsck_of_a_mountpoint_sees_a_file_that_was_just_closed(cluster: Cluster)
     assert _check_cluster(str(top), "", None, None, options).inodes == before.inodes + 1
 
 
-def test_a_healthy_volume_under_load_is_clean(cluster: Cluster) -> None:
+def test_fsck_finds_a_healthy_volume_clean_under_load(cluster: Cluster) -> None:
     with Writers(cluster.mountpoint, 3) as writers:
         for _ in range(ROUNDS):
             before = writers.steps
@@ -46,7 +46,7 @@ def test_a_healthy_volume_under_load_is_clean(cluster: Cluster) -> None:
     assert not writers.errors
 
 
-def test_a_volume_is_repaired_while_others_write(home: Path) -> None:
+def test_fsck_repairs_a_volume_during_concurrent_writes(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         quiet = cluster.mountpoint / "quiet"

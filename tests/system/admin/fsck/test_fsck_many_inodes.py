@@ -29,7 +29,7 @@ def test_fsck_finds_a_large_volume_clean_offline_and_during_writes(home: Path) -
             assert invariants.check(store) == []
         cluster.server.start()
         with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:
-            writer.more(1)
+            writer.wait_for_progress(1)
             report = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
         assert report["clean"], report
         assert report["inodes"] > DIRECTORIES * FILES_EACH

@@ -28,7 +28,9 @@ DEADLINE_S = 60.0
 
 
 class LiveMount:
-    """A served mount. `path` is used from the test's thread, the rest lives on the server's loop."""
+    """A mounted toy file system. The test's thread uses `path`; the driver and the toy run on the server thread's
+    event loop.
+    """
 
     def __init__(
         self, path: Path, toy: ToyFilesystem, options: DriverOptions, mount_options: MountOptions, uvloop: bool

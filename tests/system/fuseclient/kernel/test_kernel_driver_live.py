@@ -477,7 +477,7 @@ def struct_file_handle(size: int) -> bytes:
     return size.to_bytes(4, sys.byteorder) + bytes(4 + size)
 
 
-def test_stop_unmounts_and_answers_pending_requests(mnt: LiveMount) -> None:
+def test_stopping_the_driver_unmounts_the_file_system(mnt: LiveMount) -> None:
     (mnt.path / "f").write_bytes(b"x")
     assert mnt.driver is not None
     # Do not wait for the result: `serve` returns, and the loop ends, before it is available.

@@ -19,7 +19,7 @@ from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mount
 ROOT = Path(__file__).parents[4]
 
 
-def make_helper(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+def fake_fusermount(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     """Replace fusermount3, through which ordinary users mount, with a shell script."""
     program = directory / "bin" / "fusermount3"
     program.parent.mkdir()
@@ -65,7 +65,7 @@ def test_a_missing_fuse_device_is_reported_with_a_modprobe_hint(
 ) -> None:
     monkeypatch.setattr(m, "DEVICE", str(tmp_path / "fuse"))
     monkeypatch.setattr(os, "geteuid", lambda: 0 if root else 1000)
-    make_helper(tmp_path, monkeypatch, "exit 0")
+    fake_fusermount(tmp_path, monkeypatch, "exit 0")
     (tmp_path / "mnt").mkdir()
     with pytest.raises(MountError, match=r"does not exist; load the kernel module \(modprobe fuse\)"):
         mount(tmp_path / "mnt")
@@ -80,7 +80,7 @@ def test_a_missing_fusermount3_is_reported_with_an_install_hint(tmp_path: Path, 
 
 def test_mounting_fails_if_fusermount3_passes_no_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    make_helper(tmp_path, monkeypatch, "exit 0")
+    fake_fusermount(tmp_path, monkeypatch, "exit 0")
     monkeypatch.setattr(m, "DEVICE", "/dev/null")
     (tmp_path / "mnt").mkdir()
     with pytest.raises(MountError, match="passed no descriptor"):
@@ -91,7 +91,9 @@ REFUSALS = {errno.EPERM: "CAP_SYS_ADMIN", errno.ENODEV: "modprobe fuse", errno.E
 
 
 @pytest.mark.parametrize(("code", "message"), REFUSALS.items())
-def test_refusals_of_the_kernel_carry_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, message: str) -> None:
+def test_mount_errors_from_the_kernel_come_with_a_hint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, message: str
+) -> None:
     def refuse(*_: object) -> int:
         ctypes.set_errno(code)
         return -1
@@ -106,7 +108,7 @@ def test_refusals_of_the_kernel_carry_a_hint(tmp_path: Path, monkeypatch: pytest
 def test_commas_in_the_source_do_not_become_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(m, "DEVICE", "/dev/null")
-    make_helper(tmp_path, monkeypatch, """printf '%s ' "$@" >&2; exit 1""")
+    fake_fusermount(tmp_path, monkeypatch, """printf '%s ' "$@" >&2; exit 1""")
     (tmp_path / "mnt").mkdir()
     with pytest.raises(MountError) as refused:
         mount(tmp_path / "mnt", MountOptions(fsname="keel://a,b/v\\"))

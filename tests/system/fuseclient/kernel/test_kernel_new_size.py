@@ -203,7 +203,7 @@ def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgemen
                 acknowledge(mnt, ino)
 
 
-def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: LiveMount, file: Path) -> None:
+def test_the_kernel_does_not_cache_a_reply_that_a_concurrent_change_made_stale(mnt: LiveMount, file: Path) -> None:
     """The kernel does not know the inode yet, so it cannot be sent an invalidation."""
     other = file.with_name("other")
     with stalled(mnt, "create", lambda: os.open(other, os.O_CREAT | os.O_RDONLY)) as opened:
@@ -325,7 +325,7 @@ def test_a_concurrent_lookup_or_close_does_not_hide_the_new_size(live: Callable[
         assert read.result() == NEW
 
 
-def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveMount, file: Path) -> None:
+def test_the_kernel_ignores_a_reply_that_two_concurrent_changes_made_stale(mnt: LiveMount, file: Path) -> None:
     """If the kernel took the old size from that reply, it would ignore the new size in the reply to a later read."""
     ino = file.stat().st_ino
     with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:

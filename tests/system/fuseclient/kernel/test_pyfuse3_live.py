@@ -56,9 +56,9 @@ class Served:
         self.process = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         self.out = self.process.stdout
-        self.first = self.out.readline().strip()
+        self.first_line = self.out.readline().strip()
 
-    def end(self) -> dict[str, int]:
+    def wait_for_counters(self) -> dict[str, int]:
         """Wait for the server to exit, and return the counters that it printed."""
         output, _ = self.process.communicate(timeout=60)
         return dict(json.loads(output)) if output else {}
@@ -71,7 +71,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
     path.mkdir()
     server = Served(path, "asyncio")
     try:
-        assert server.first == "ready"
+        assert server.first_line == "ready"
         yield server
     finally:
         if server.process.poll() is None:
@@ -114,7 +114,7 @@ def test_basic_file_operations_work_through_pyfuse3(served: Served) -> None:
     assert len(os.listdir(base)) == 602
     assert os.statvfs(base).f_blocks == 1000
     served.process.send_signal(signal.SIGTERM)
-    counts = served.end()
+    counts = served.wait_for_counters()
     assert served.process.returncode == 0
     assert not os.path.ismount(base)
     assert counts["create"] == 601
@@ -135,10 +135,10 @@ def test_the_pyfuse3_driver_delivers_entry_invalidations(served: Served) -> None
 def test_an_external_unmount_stops_the_pyfuse3_driver(tmp_path: Path, loop: str) -> None:
     pytest.importorskip("pyfuse3")
     served = Served(tmp_path, loop)
-    assert served.first == "ready"
+    assert served.first_line == "ready"
     (tmp_path / "file").touch()
     subprocess.run(["umount", tmp_path], check=True)
-    assert served.end()["nodes"] == 0
+    assert served.wait_for_counters()["nodes"] == 0
     assert served.process.returncode == 0
 
 
@@ -148,7 +148,7 @@ def test_a_bad_mountpoint_is_refused_before_libfuse_sees_it(tmp_path: Path) -> N
     pytest.importorskip("pyfuse3")
     (tmp_path / "file").touch()
     served = Served(tmp_path / "file", "asyncio")
-    assert "is not a directory" in served.first
+    assert "is not a directory" in served.first_line
     served.process.communicate()
 
 

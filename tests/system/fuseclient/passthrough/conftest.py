@@ -38,6 +38,7 @@ class Model:
         return fd
 
     def backed(self) -> int:
+        """Open the file with passthrough, and return a descriptor that is closed after the test."""
         fd = open_backed(self.mount.path, self.here)
         self.cleanup.callback(os.close, fd)
         return fd

@@ -71,7 +71,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 }
 
 
-def test_reads_of_a_file_with_a_copy_bypass_the_mount(model: Model):
+def test_reads_of_a_file_with_a_passthrough_copy_bypass_the_mount(model: Model):
     fd = model.backed()
     before = read_bytes(model.mount.path)
     assert contents(fd) == model.here.read_bytes() == model.data
@@ -294,7 +294,7 @@ def test_a_copy_in_use_grows_only_within_the_limit_but_keeps_getting_updates(clu
 
 
 @pytest.mark.full
-def test_an_encrypted_volume_gets_no_copies(cluster, home):
+def test_an_encrypted_volume_gets_no_passthrough_copies(cluster, home):
     url, key = cluster.url_of("secret"), home / "key"
     cluster.keelfs("volume", "key", "create", key)
     cluster.keelfs("format", url, "--store", cluster.store, "--key-file", key)
@@ -413,7 +413,7 @@ def test_passthrough_survives_a_worker_crash_at_each_step_of_opens_and_writes(cl
                 expected[MIB + steps : MIB + steps + 2] = number
                 assert contents(reader.fileno()) == expected, steps
             assert path.read_bytes() == model.there.read_bytes() == expected, steps
-            if not mortal.spare():
+            if not mortal.cancel_deaths():
                 break
         assert steps > 20
 

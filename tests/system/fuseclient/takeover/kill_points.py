@@ -159,7 +159,7 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
     """
     for deaths, step in enumerate(steps):
         name = Path(below, f"{mount.name}-{case.__name__}-{step}-{next(_RUNS)}")
-        mount.serves()
+        mount.wait_until_serving()
         (mount.path / name).mkdir()
         calls = case(mount.path / name, mount.cluster.mountpoint / name)
         next(calls)
@@ -169,7 +169,7 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
             # The worker finishes the steps after the last reply before it answers this call.
             os.statvfs(mount.path / below)
         finally:
-            has_died = mount.spare()
+            has_died = mount.cancel_deaths()
         next(calls, None)
         if not has_died:
             assert step > 4, "the case has too few steps to test anything"

@@ -107,7 +107,7 @@ def test_a_failed_upgrade_keeps_the_old_release_and_a_later_one_succeeds(
             refused = cluster.keelfs("client", "upgrade", mount.path, check=False)
             assert "the old one still serves" in refused.stderr
             assert (refused.returncode, mount.holder) == (1, first)
-            mount.serves()  # the old holder listens again
+            mount.wait_until_serving()  # the old holder listens again
             os.truncate(cluster.home / "upgraded.log", 0)
             (installed / "sitecustomize.py").write_text("import keelfs\nkeelfs.__version__ = '99.0'\n")
             assert "keelfs 99.0 serves" in cluster.keelfs("client", "upgrade", mount.path).stderr
@@ -115,7 +115,7 @@ def test_a_failed_upgrade_keeps_the_old_release_and_a_later_one_succeeds(
             assert f"MAINPID={mount.holder}".encode() in {systemd.recv(64) for _ in range(3)}  # and READY=1 from each
 
 
-def test_a_plain_mount_cannot_be_upgraded(cluster: Cluster) -> None:
+def test_a_mount_without_takeover_cannot_be_upgraded(cluster: Cluster) -> None:
     assert "without --takeover" in cluster.keelfs("client", "upgrade", cluster.mountpoint, check=False).stderr
 
 
@@ -165,7 +165,7 @@ def test_a_request_that_kills_every_worker_gets_eio_and_the_mount_survives(clust
     with mounted(mount), unsaved_locked_file(mount):
         with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
             (mount.path / mortal.POISON).stat()
-        mount.serves(TRIES_MAX)
+        mount.wait_until_serving(TRIES_MAX)
 
 
 def test_a_takeover_on_an_old_kernel_fails_only_the_requests_in_flight(
@@ -191,7 +191,7 @@ def test_a_takeover_on_an_old_kernel_fails_only_the_requests_in_flight(
 
 @pytest.mark.full
 @pytest.mark.parametrize("old_kernel", ["", "1"], ids=["blamed", "old-kernel"])
-def test_a_write_that_a_successor_fails_cuts_off_no_appends(
+def test_a_write_that_fails_in_a_takeover_does_not_truncate_remote_appends(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, old_kernel: str
 ) -> None:
     monkeypatch.setitem(cluster.env, mortal.OLD_KERNEL, old_kernel)
@@ -337,7 +337,7 @@ def test_unprivileged_holders_take_over_from_each_other(node: Node) -> None:
 
 
 @pytest.mark.full
-def test_the_state_of_an_earlier_mount_is_ignored(node: Node) -> None:
+def test_a_holder_ignores_the_state_directory_contents_of_an_earlier_mount(node: Node) -> None:
     """This is the situation after a reboot."""
     with node.mounted():
         first = node.holder()

@@ -174,7 +174,7 @@ def test_a_takeover_handles_volumes_destroyed_or_detached_during_the_pause(held:
     assert (held.path / "again/f").read_bytes() == PACKED
 
 
-def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster) -> None:
+def test_a_mount_whose_url_crosses_a_junction_is_taken_over_after_a_detach(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "through"), url=f"{two_groups.url}/{name}"):
         with (mount.path / "f").open("wb", buffering=0) as file:
@@ -184,7 +184,7 @@ def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster)
         assert (mount.path / "f").read_bytes() == PACKED
 
 
-def test_lost_records_are_reported_in_attached_volumes(two_groups: Cluster) -> None:
+def test_lost_takeover_records_cause_eio_in_attached_volumes(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "damaged")):
         fd = os.open(mount.path / name / "f", os.O_CREAT | os.O_RDWR)
@@ -243,10 +243,10 @@ def test_the_first_junction_crossing_survives_a_worker_crash_at_every_step(two_g
     name = attach(two_groups)
     for step in itertools.count(first_step, 4):
         with mounted(mount := Mortal(two_groups, f"first{step}")):
-            mount.serves()
+            mount.wait_until_serving()
             mount.die_after(step)
             (mount.path / name / str(step)).mkdir()
-            has_died = mount.spare()
+            has_died = mount.cancel_deaths()
         assert (two_groups.mountpoint / name / str(step)).is_dir()
         if not has_died:
             assert step > 10

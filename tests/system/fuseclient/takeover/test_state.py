@@ -94,8 +94,9 @@ def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> N
 
 @pytest.mark.full
 def test_pages_cached_before_a_takeover_are_still_invalidated(home: Path) -> None:
-    """This test needs its own cluster, because the crashes in other tests can make their certificate lose the right
-    to cache.
+    """This test needs its own cluster.
+
+    In the shared one, the crashes in other tests can make the mounts' certificate lose the right to cache.
     """
     with Cluster(home) as cluster:
         cluster.start_mounted()
@@ -168,7 +169,7 @@ def test_a_killed_worker_that_is_stuck_in_the_kernel_is_replaced(held: Held) -> 
         os.kill(worker, signal.SIGKILL)
         assert reading.result().startswith(b"x" * 100_000)
         writing.result()
-    held.serves(takeovers + 1)
+    held.wait_until_serving(takeovers + 1)
 
 
 def append(path: Path) -> None:

@@ -119,7 +119,7 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
                 RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True),
             )
         )
-        junctions.recall(7, "v")
+        junctions.register_inode(7, "v")
         with pytest.raises(FsError, match="no key"):
             await (junctions.syncfs() if call == "syncfs" else junctions.fsyncdir(junctions.root, 1))
 
@@ -137,10 +137,10 @@ def test_a_crash_in_the_first_junction_crossing_does_not_skip_the_store_owner_ch
     own_record.write_bytes(foreign_record.read_bytes())
     for step in itertools.count(first_step, 3):
         with mounted(mount := Mortal(two_groups, f"{name}-{step}")):
-            mount.serves()
+            mount.wait_until_serving()
             mount.die_after(step)
             refusal = errno_of(os.mkdir, mount.path / name / "d")
-            has_died = mount.spare()
+            has_died = mount.cancel_deaths()
         assert own_record.read_bytes() == foreign_record.read_bytes(), "something has taken ownership of the store"
         assert refusal, f"after a death at step {step}"
         if not has_died:

@@ -47,7 +47,9 @@ def delete_backup(step: Step) -> None:
     backups = step.model.backups
     old = backups.pop(index := step.pick(range(len(backups))))
     step.log(f"deletes backup {index}, of {old.volume}")
-    step.command("backup", "delete", step.world.cluster.url_of(old.volume), old.name, "--yes", done="no backup", is_told=False)
+    step.command(
+        "backup", "delete", step.world.cluster.url_of(old.volume), old.name, "--yes", done="no backup", is_logged=False
+    )
 
 
 @verb(Kind.ALONE, weight=1.5)
@@ -66,7 +68,7 @@ def restore_backup(step: Step) -> None:
 def _compare_copy(step: Step, backup: Backup) -> None:
     cluster = step.world.cluster
     url, options = cluster.url_of(f"restored{step.number}"), ("--volume", backup.volume, "--backup", backup.name)
-    step.command("backup", "restore", step.pick([cluster.store, cluster.address]), url, *options, is_told=False)
+    step.command("backup", "restore", step.pick([cluster.store, cluster.address]), url, *options, is_logged=False)
     with step.world.fresh_mount(url) as top:
         require_equal(top, backup.tree)
     step.command("volume", "destroy", url, "--force", "--yes")
@@ -82,10 +84,10 @@ def rehearse(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.4)
 def lose_servers(step: Step) -> None:
-    """Lose all servers once the backups have caught up, and restore the cluster. The restored cluster may be lost again at
-    once.
+    """Lose all servers once the backups have caught up, and restore the cluster.
 
-    Of two suspended tokens, the restored cluster must refuse only the token whose revocation was repeated.
+    Sometimes the restored cluster is lost again at once. Of two suspended tokens, the restored cluster must refuse only the
+    token whose revocation was repeated.
     """
     world = step.world
     tokens = SuspendedTokens(world.cluster, world.cluster.url)
@@ -147,16 +149,8 @@ def _restore(step: Step, *options: str) -> str:
     cluster = step.world.cluster
     node = cluster.place(step.pick(list(cluster.nodes)))
     step.log(f"restores the cluster on {node.name}")
-    node_options = (
-        "--data",
-        cluster.data(node.name),
-        "--name",
-        node.name,
-        "--listen",
-        node.listen,
-        "--certs",
-        cluster.plan.certs,
-    )
+    data_dir = cluster.data(node.name)
+    node_options = ("--data", data_dir, "--name", node.name, "--listen", node.listen, "--certs", cluster.plan.certs)
     process = cluster.keelfs("backup", "restore", cluster.store, *node_options, *options, check=False)
     # Trash and snapshots may have been freed since then. The checks after this step detect any permanent loss.
     lacks_old_data = "--until" in options and process.returncode == ExitCode.PARTIAL and _lacks_only_data(process.stderr)

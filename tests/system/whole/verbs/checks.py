@@ -44,7 +44,7 @@ def compare_warm_mounts(step: Step) -> None:
     for mount in MOUNTS:
         compare_everything(step, step.world.home / mount)
         step.world.submounts[mount].check()
-    assert not (complaints := step.world.complaints()), complaints[:5]
+    assert not (errors := step.world.logged_errors()), errors[:5]
 
 
 @verb(Kind.ALONE, weight=0.7)
@@ -91,7 +91,7 @@ def final_check(step: Step) -> None:
     step.world.unmount()
     step.world.listed.check()
     step.command("cluster", "verify", step.world.cluster.address)
-    assert not (complaints := step.world.complaints()), complaints[:5]
+    assert not (errors := step.world.logged_errors()), errors[:5]
 
 
 def compare_everything(step: Step, top: Path) -> None:

@@ -27,7 +27,7 @@ def _set_policy(step: Step, directory: Place, text: str) -> None:
 
 def _run_pass(step: Step, directory: Place, name: str) -> int:
     """Run the policies, and return the bytes that they have moved to the class `name`."""
-    passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
+    passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_logged=False))
     moved: int = sum(policy["last_pass"]["moved_bytes"] for policy in passes)
     step.model.tally["bytes moved to"][name] += moved
     return moved
@@ -61,7 +61,7 @@ def archive_and_recall(step: Step) -> None:
 
     def is_archived() -> bool:
         _run_pass(step, directory, "GLACIER")
-        return "GLACIER:" in step.command("file", "info", step.top / file, is_told=False)
+        return "GLACIER:" in step.command("file", "info", step.top / file, is_logged=False)
 
     wait_for(is_archived, "the file to be archived", RECOVERY_S, every_s=0.5)
     step.command("policy", "remove", world.url(directory), "--yes")

@@ -34,9 +34,8 @@ def create_snapshot(step: Step) -> None:
     if len(step.model.snapshots) >= _SNAPSHOTS_MAX:
         delete_snapshot(step)
     directory, name = step.pick([*AREAS, *AREAS, *VOLUMES.values()]), f"s{step.number}"
-    step.command(
-        "snapshot", "create", location := step.target(directory), name, done="exists", asks_mount=_asks_mount(step, location)
-    )
+    location = step.target(directory)
+    step.command("snapshot", "create", location, name, done="exists", asks_mount=_asks_mount(step, location))
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
@@ -88,7 +87,7 @@ def restore_in_place(step: Step) -> None:
     policies.renew(step, area)
     for undo in json.loads(step.world.cluster.keelfs("snapshot", "list", step.top / area, "--json").stdout):
         if undo["period"] == "before-restore":
-            step.command("snapshot", "delete", step.top / area, undo["name"], done="no snapshot", is_told=False)
+            step.command("snapshot", "delete", step.top / area, undo["name"], done="no snapshot", is_logged=False)
 
 
 def _without_links(tree: Tree) -> Tree:
@@ -107,14 +106,8 @@ def delete_snapshot(step: Step) -> None:
 @verb(Kind.COMMAND, weight=3)
 def restore_from_trash(step: Step) -> None:
     place = step.pick(step.model.trashed)
-    step.command(
-        "trash",
-        "restore",
-        location := step.target(place.parent),
-        place.name,
-        done="nothing",
-        asks_mount=_asks_mount(step, location),
-    )
+    location = step.target(place.parent)
+    step.command("trash", "restore", location, place.name, done="nothing", asks_mount=_asks_mount(step, location))
     step.model.trashed.remove(place)
     (step.model.trash / place.name).rename(step.model.top / place)
     step.compare(place)
@@ -155,8 +148,9 @@ def empty_trash(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=3)
 def exceed_quota(step: Step) -> None:
-    """Write past a quota, and check that all mounts show exactly the bytes that the write reported. Then lift the limit and
-    retry.
+    """Write past a quota, and check that all mounts show exactly the bytes that the write reported.
+
+    Then lift the limit and repeat the write.
     """
     file = step.file()
     area, old = step.world.url(area_of(file)), (step.model.top / file).read_bytes()
@@ -167,7 +161,9 @@ def exceed_quota(step: Step) -> None:
     step.world.sync(MOUNTS)
     used = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
     limit = used + step.pick([1, 8192, 100_000])
-    step.command("quota", "set", area, "--bytes", f"{limit}B", "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_told=False)
+    step.command(
+        "quota", "set", area, "--bytes", f"{limit}B", "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_logged=False
+    )
     step.log(f"{len(data)} bytes at {offset} of {file}")
     try:
         written = files.write(step.top / file, data, offset)

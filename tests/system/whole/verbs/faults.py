@@ -62,7 +62,7 @@ def kill_leader(step: Step) -> None:
 
 def kill_leader_of(step: Step, group: int) -> None:
     _kill_servers(step, [_server(step, leads=True, group=group)])
-    step.model.ages.happened(
+    step.model.ages.record_event(
         "a failover", *(volume for volume, volume_group in step.model.groups.items() if volume_group == group)
     )
 

@@ -48,8 +48,9 @@ def _checkpoints(model: Model, directory: Place) -> list[Place]:
 
 
 def move_in(step: Step, old: Place, new: Place, user: int | None = None) -> None:
-    """Rename an entry so that it is its directory's latest arrival. A plain rename within a directory would keep
-    the old order.
+    """Rename an entry so that it is its directory's latest arrival.
+
+    A plain rename within a directory would keep the old order.
     """
     files.move(step, old, new, user)
     if old.parent == new.parent and os.path.lexists(step.model.top / new):
@@ -149,7 +150,7 @@ def expire_around_clock_jump(step: Step) -> None:
     _work(step)
     step.log(f"the clocks jump by {wrong_ns // DAY_NS} days")
     _set_clocks(step, wrong_ns=wrong_ns)
-    ages.happened("a clock jump", *VOLUMES)
+    ages.record_event("a clock jump", *VOLUMES)
     model.has_future_log |= wrong_ns > 0
     _work(step)
     step.pick([expire, expire, expire_after_failover])(step)
@@ -273,7 +274,7 @@ def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> 
     step.world.sync([step.mount])
     for policy in reversed(policies):
         step.log(f"in era {len(model.ages.eras) - 1}: {policy}")
-        step.command("policy", "set", step.target(policy.directory), *policy.words(model.ages), "--yes", is_told=False)
+        step.command("policy", "set", step.target(policy.directory), *policy.words(model.ages), "--yes", is_logged=False)
     if fails_over:
         faults.kill_leader_of(step, model.groups[volume])
     step.log(f"must expire: {' '.join(map(str, due))}")
@@ -314,7 +315,7 @@ def _run_passes(step: Step, directory: Place, due: list[Place]) -> None:
 
     def have_expired() -> bool:
         nonlocal remaining, passes
-        passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
+        passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_logged=False))
         remaining = [str(place) for place in due if os.path.lexists(step.top / place)]
         assert not remaining or any(policy["last_pass"]["skipped"] for policy in passes), "the pass has skipped nothing"
         return not remaining
@@ -366,12 +367,12 @@ def _compare_find(step: Step, directory: Place, conditions: Conditions) -> None:
     model, ages = step.model, step.model.ages
     step.log(f"find in {directory}: {conditions}")
     options = [f"--{word}" for word in conditions.words(ages)]
-    lines = step.command("find", step.top / directory, *options, "--json", is_told=False).splitlines()
+    lines = step.command("find", step.top / directory, *options, "--json", is_logged=False).splitlines()
     actual = Counter((row["path"], row["size"]) for row in map(json.loads, lines))
     expected = Counter(
         (str(step.top / file), (model.top / file).lstat().st_size)
         for file in _files(model, directory)
-        if conditions.select(model.top / file)
+        if conditions.matches(model.top / file)
         and all((ages.eras[era].wrong_ns, era) < (0, conditions.before) for era in expiry.eras_of(model, file))
         and not (conditions.unused and ages.of(model.top / file).is_read)
     )
@@ -384,8 +385,9 @@ def _compare_find(step: Step, directory: Place, conditions: Conditions) -> None:
 
 
 def _compare_usage(step: Step, area: Place) -> None:
-    """Compare `keelfs usage` with the model, which gives only bounds for the bytes, because file systems allocate
-    differently.
+    """Compare `keelfs usage` with the model.
+
+    The model gives only bounds for the bytes, because file systems allocate space differently.
     """
     model, (by, key) = step.model, step.pick([("user", "st_uid"), ("group", "st_gid")])
     inodes = {(model.top / place).lstat().st_ino: model.top / place for place in (area, *model.below([area]))}

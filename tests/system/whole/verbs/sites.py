@@ -31,7 +31,7 @@ def switch_over_and_back(step: Step) -> None:
     proxied = world.cluster.mount("proxied", "--prefer-node", world.cluster.place(follower).listen)
     for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
         area, limit = step.pick(AREAS), step.rng.randint(100, 999) << 30
-        step.command("quota", "set", _url_at(old, step, world.url(area)), "--bytes", f"{limit}B", is_told=False)
+        step.command("quota", "set", _url_at(old, step, world.url(area)), "--bytes", f"{limit}B", is_logged=False)
         _work(step)
         _switch(step, old, new)
         os.utime(proxied)  # a mirror has no proxies, so this mount has to find the leader
@@ -46,13 +46,13 @@ def switch_over_and_back(step: Step) -> None:
                 checks.compare_everything(step, world.cluster.mount("alone", "--consistency", "local", url=site.url))
                 world.cluster.unmount("alone")
                 quotas.append(
-                    json.loads(step.command("quota", "get", _url_at(site, step, world.url(area)), "--json", is_told=False))
+                    json.loads(step.command("quota", "get", _url_at(site, step, world.url(area)), "--json", is_logged=False))
                 )
             await_copy(new, old)
         assert quotas[0]["bytes_used"] == quotas[1]["bytes_used"], quotas
         assert [quota["limits"]["bytes"] for quota in quotas] == [limit, limit], quotas
     world.cluster.unmount("proxied")
-    step.model.ages.happened("a switchover", *VOLUMES)
+    step.model.ages.record_event("a switchover", *VOLUMES)
     world.leaders()
     world.await_archive()
 
@@ -81,7 +81,7 @@ def _switch(step: Step, old: Cluster, new: Cluster) -> None:
     step.is_disturbed = victim is not None
     with ThreadPoolExecutor(1) as thread:
         leader = victim.leader() if victim is not None else ""
-        command = thread.submit(step.command, "mirror", "switchover", new.address, "--yes", "--wait", "3m", is_told=False)
+        command = thread.submit(step.command, "mirror", "switchover", new.address, "--yes", "--wait", "3m", is_logged=False)
         if victim is not None:
             wait_for(has_begun, "the switchover to begin", RECOVERY_S, every_s=0.1)
             victim.kill(leader)

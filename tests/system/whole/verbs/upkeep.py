@@ -29,7 +29,7 @@ def move_volume(step: Step) -> None:
     groups, volume = step.model.groups, step.pick(list(VOLUMES))
     groups[volume] = step.pick([group for group in GROUPS if group != groups[volume]])
     step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], done="already")
-    step.model.ages.happened("a move to another Raft group", volume)
+    step.model.ages.record_event("a move to another Raft group", volume)
 
 
 @verb(Kind.UPKEEP, weight=1)

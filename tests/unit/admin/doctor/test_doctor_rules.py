@@ -29,7 +29,7 @@ NOW, DAY, GIB = 1_800_000_000, 86400, 1 << 30
 def health(*silent: str, leader: str = "n1", backups: GroupBackups | None = None) -> f.HealthFacts:
     cluster = FakeCluster.of("n1", "n2", "n3", leader=leader)
     cluster.silent = cluster.cut = set(silent)
-    return f.HealthFacts(replace(cluster_view.look([admin_of("n1")], cluster.connect), backups=backups))
+    return f.HealthFacts(replace(cluster_view.query_group([admin_of("n1")], cluster.connect), backups=backups))
 
 
 def backed_up(interval_s: int = 3600, **status: object) -> f.HealthFacts:
@@ -39,7 +39,7 @@ def backed_up(interval_s: int = 3600, **status: object) -> f.HealthFacts:
 
 def mirror(**status: object) -> f.HealthFacts:
     evidence = {"n1": {"mirror": {"is_mirror": True, "store": "s3://own", "data_index": 1} | status}}
-    return f.HealthFacts(cluster_view.look([admin_of("n1")], replace(FakeCluster.of("n1"), evidence=evidence).connect))
+    return f.HealthFacts(cluster_view.query_group([admin_of("n1")], replace(FakeCluster.of("n1"), evidence=evidence).connect))
 
 
 FUSE = f.Fuse(47, WANTED)
@@ -187,7 +187,7 @@ def test_the_recommended_descriptor_limit_is_exactly_what_a_server_needs(tmp_pat
     assert descriptors.shares(config, descriptors.ENOUGH) == plenty != descriptors.shares(config, descriptors.ENOUGH - 1)
 
 
-def test_the_reference_lists_every_check_and_key():
+def test_the_doctor_reference_page_lists_every_check_and_json_key():
     rows = tables(section("### keelfs doctor"))[0]
     assert [row[:2] for row in rows] == [[check.area, f"`{check.name}`"] for check in checks.CHECKS]
     document = doctor_report(FUSE)
@@ -208,7 +208,7 @@ def test_a_dead_server_is_reported_as_a_single_problem(is_single: bool, is_local
     else:
         cluster = replace(FakeCluster.of("n1", "n2", "n3"), silent={"n2"})
         observations.append(
-            f.Observation(f.HealthFacts, "", f.HealthFacts(cluster_view.look([admin_of("n1")], cluster.connect)))
+            f.Observation(f.HealthFacts, "", f.HealthFacts(cluster_view.query_group([admin_of("n1")], cluster.connect)))
         )
     if is_local:
         observations.append(

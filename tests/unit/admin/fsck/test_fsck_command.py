@@ -1,4 +1,4 @@
-"""The command line of `keelfs fsck`: exit codes, refusals, and what docs/reference/fsck.md says of them."""
+"""The exit codes and usage errors of `keelfs fsck`, and their description in docs/reference/fsck.md."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_directory_in_use_is_refused(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "arguments",
     [
         ["--nonsense"],
         ["--yes"],
@@ -81,8 +81,8 @@ def test_a_directory_in_use_is_refused(scene: Scene) -> None:
     ],
     ids=" ".join,
 )
-def test_usage_errors_exit_with_16(wrong: list[str]) -> None:
-    refused = fsck(*wrong)
+def test_usage_errors_exit_with_16(arguments: list[str]) -> None:
+    refused = fsck(*arguments)
     assert (refused.exit_code, refused.stdout) == (16, "")
     assert refused.stderr
 

@@ -64,16 +64,16 @@ def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tupl
     edit(scene, corruption)
     with contextlib.closing(StoppedNode(scene.data)) as node:
         dry = fsck(node, repair=True, objects=False)
-        assert dry.counts[f"I{corruption.number}"], dry.found
+        assert dry.counts[f"I{corruption.number}"], dry.details
         assert dry.exit_code == FsckExitCode.LEFT
         assert dry.planned
         repaired = fsck(node, repair=True, execute=True, objects=False)
-        assert repaired.found == dry.found, "a dry run changes nothing"
+        assert repaired.details == dry.details, "a dry run changes nothing"
         assert repaired.exit_code == FsckExitCode.REPAIRED, repaired
         assert bool(corruption.lost) <= bool(repaired.losses)
     with contextlib.closing(StoppedNode(scene.data)) as node:  # the repair is in the log
         after = fsck(node, objects=False)
-        assert (after.exit_code, after.found) == (FsckExitCode.OK, [])
+        assert (after.exit_code, after.details) == (FsckExitCode.OK, [])
         require_nothing_lost(before, contents_of(scene, node), corruption)
 
 
@@ -81,8 +81,9 @@ def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tupl
 def test_several_corruptions_at_once_are_repaired(
     original: Scene, before: dict[str, tuple[int, object]], tmp_path: Path, budget: Budget
 ) -> None:
-    """Only files that one of the corruptions destroys by itself may be lost. All others must keep their contents,
-    at any path.
+    """A file may be lost only if one of the corruptions alone destroys it. All other files must keep their contents.
+
+    They may end up at another path.
     """
     for seed in budget.seeds():
         scene = original._replace(data=tmp_path / str(seed))

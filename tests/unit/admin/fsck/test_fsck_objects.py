@@ -59,8 +59,8 @@ def test_an_object_fault_is_reported_with_its_file(scene: Scene, name: str, inde
         assert fsck(scene, FsckOptions()).exit_code == FsckExitCode.OK, "a listing does not show it"
     findings = fsck(scene, FsckOptions(deep=deep, repair=True, execute=True))
     assert findings.exit_code == FsckExitCode.LEFT
-    assert [(finding.number, finding.paths) for finding in findings.found] == [(number, ("/e/x/y/deep",))]
-    assert path_of(scene, index).name in findings.found[0].text
+    assert [(finding.number, finding.paths) for finding in findings.details] == [(number, ("/e/x/y/deep",))]
+    assert path_of(scene, index).name in findings.details[0].text
 
 
 @pytest.mark.parametrize("others", [("e/x/y/deep", 1), ("d/big", 0)], ids=["block", "slice"])
@@ -73,7 +73,7 @@ def test_swapped_objects_are_detected(scene: Scene, others: tuple[str, int]) -> 
     assert fsck(scene, FsckOptions()).exit_code == FsckExitCode.OK, "a listing does not show it"
     findings = fsck(scene, FsckOptions(deep=True))
     assert findings.counts == {"O3": 2}
-    assert "holds block" in findings.found[0].text
+    assert "holds block" in findings.details[0].text
 
 
 def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
@@ -81,7 +81,7 @@ def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
     whole, *parts = (fsck(scene, FsckOptions(deep=True, part=part)) for part in (WHOLE, Part(0, 2), Part(1, 2)))
     assert sum(part.read_bytes for part in parts) == whole.read_bytes
     assert all(part.read_bytes for part in parts)
-    assert [finding for part in parts for finding in part.found] == whole.found != []
+    assert [finding for part in parts for finding in part.details] == whole.details != []
 
 
 @pytest.mark.full
@@ -92,7 +92,7 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
     digests = [block.prove(path.read_bytes(), block_id).digest for path, block_id in zip(paths, ids, strict=True)]
     with contextlib.closing(Editor(scene)) as editor:
         editor.put(keys.digests(scene.slice["e/x/y/deep"]), bytes([codec.VERSION]) + b"".join(digests))
-    assert fsck(scene, FsckOptions(deep=True)).found == []
+    assert fsck(scene, FsckOptions(deep=True)).details == []
     if forgery == "a reference":
         paths[1].write_bytes(reference.encode(reference.Reference("bucket", "key", "etag", ""), ids[1]))
     else:
@@ -101,11 +101,11 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")
     with mock.patch("keelfs.admin.fsck.references.check_references", return_value=()):  # the volume has no such source
         findings = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, execute=True))
-    assert (findings.exit_code, [(finding.number, finding.paths) for finding in findings.found]) == (
+    assert (findings.exit_code, [(finding.number, finding.paths) for finding in findings.details]) == (
         FsckExitCode.LEFT,
         [("O6", ("/e/x/y/deep",))],
     )
-    assert paths[1].name in findings.found[0].text
+    assert paths[1].name in findings.details[0].text
 
 
 def test_every_object_is_reported_when_all_are_missing(scene: Scene) -> None:
@@ -118,7 +118,7 @@ def test_an_unreachable_store_is_an_operational_error_and_not_a_finding(scene: S
     shutil.rmtree(scene.objects)
     scene.objects.write_text("no directory")
     findings = fsck(scene, FsckOptions(deep=True))
-    assert (findings.exit_code, findings.found) == (FsckExitCode.OPERATIONAL, [])
+    assert (findings.exit_code, findings.details) == (FsckExitCode.OPERATIONAL, [])
     assert "could not be checked" in findings.trouble[0]
 
 
@@ -174,7 +174,7 @@ def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -
 
 def test_objects_deleted_after_the_state_was_copied_are_not_reported(scene: Scene) -> None:
     class Busy(StoppedNode):
-        def held_now(self, slices: set[int], progress: object) -> set[int]:
+        def still_in_use(self, slices: set[int], progress: object) -> set[int]:
             assert slices == {scene.slice["e/x/y/deep"]}
             return set()
 
@@ -211,12 +211,12 @@ def test_objects_intact_only_in_the_second_store_are_not_findings(scene: Scene, 
     path_of(scene, 0).unlink()
     flip(path_of(scene, 1), 12_345)
     findings = fsck(scene, FsckOptions(deep=True))
-    assert (findings.exit_code, findings.found) == (FsckExitCode.OK, [])
+    assert (findings.exit_code, findings.details) == (FsckExitCode.OK, [])
     assert findings.remarks == [f"2 objects of volume vol are intact only in file://{other}"]
     path_of(scene, 2).unlink()
     (other / path_of(scene, 2).relative_to(scene.objects)).unlink()
     findings = fsck(scene, FsckOptions(deep=True))
-    assert [(finding.number, finding.paths) for finding in findings.found] == [("O1", ("/e/x/y/deep",))]
+    assert [(finding.number, finding.paths) for finding in findings.details] == [("O1", ("/e/x/y/deep",))]
 
 
 def test_an_unreachable_second_store_is_an_error_only_when_it_is_needed(scene: Scene) -> None:
@@ -236,7 +236,7 @@ def test_errors_in_another_volume_are_only_a_remark(tmp_path: Path, damaged: str
     editor.change(damaged, nlink=7)
     editor.close()
     findings = fsck(scene, FsckOptions(volume=fine, repair=True))
-    assert (findings.exit_code, findings.found, findings.planned) == (FsckExitCode.OK, [], 0)
+    assert (findings.exit_code, findings.details, findings.planned) == (FsckExitCode.OK, [], 0)
     assert any("other volumes have " in remark for remark in findings.remarks)
     for name in ("", "other" if fine == "vol" else "vol"):
         assert fsck(scene, FsckOptions(volume=name)).counts["I3"] == 1

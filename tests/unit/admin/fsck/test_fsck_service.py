@@ -19,7 +19,7 @@ from tests.kit.servers.corruptions import ALL
 from tests.kit.servers.fsck_scene import Scene
 from tests.kit.servers.stream_peer import Harness, Peer, serving
 
-ANSWER_S = 20
+REPLY_TIMEOUT_S = 20
 SEGMENT_BYTES = 4 << 20  # each opening of the log reads its whole last segment
 
 
@@ -64,16 +64,15 @@ async def use(scene: Scene) -> None:
         server_exit = asyncio.create_task(node.server.wait())
         old_session = leader_state.sessions.get(scene.session)
         if old_session is not None:
-            await leader_state.sessions.close(
-                old_session, expired=True
-            )  # from now on orphans are reaped, and removed trees swept
+            # From now on, orphans are reaped and removed trees are swept.
+            await leader_state.sessions.close(old_session, expired=True)
         other = await node.peer(volume="other")
         peer = await attached(node)
         if peer is not None:
             for request in read_requests(scene):
-                await asyncio.wait_for(peer.read(**request), ANSWER_S)
+                await asyncio.wait_for(peer.read(**request), REPLY_TIMEOUT_S)
             for change in changes(scene):
-                await asyncio.wait_for(peer.change(**change), ANSWER_S)
+                await asyncio.wait_for(peer.change(**change), REPLY_TIMEOUT_S)
         async with node.admin_stub() as stub:
             status = await stub.Status(admin_pb2.StatusRequest())
             volumes = (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes

@@ -50,16 +50,16 @@ def test_correct_accounts_pass_the_check(world: World, tmp_path: Path) -> None:
     assert report.describe() == {"index": world.index, "accounts": 5, "wrong": []}
 
 
-@pytest.mark.parametrize("whose", ["directory", "user 0", "volume"])
-def test_a_wrong_account_is_reported(world: World, tmp_path: Path, whose: str) -> None:
-    if whose == "volume":
+@pytest.mark.parametrize("account_kind", ["directory", "user 0", "volume"])
+def test_a_wrong_account_is_reported(world: World, tmp_path: Path, account_kind: str) -> None:
+    if account_kind == "volume":
         key = keys.ledger(world.volume)
         ledger = codec.decode_ledger(world.txn.data[key])
         world.txn.data[key] = codec.encode_ledger(ledger._replace(usage=ledger.usage._replace(bytes=4096)))
     else:
-        key = keys.tree(world.root) if whose == "directory" else keys.owner(world.volume, keys.USER, 0)
+        key = keys.tree(world.root) if account_kind == "directory" else keys.owner(world.volume, keys.USER, 0)
         account = codec.decode_account(world.txn.data[key])
         world.txn.data[key] = codec.encode_account(account._replace(files=account.files + 1))
     report = recount(Node(world, tmp_path / "s"))  # type: ignore[arg-type]
     assert len(report.wrong) == 1
-    assert whose in report.wrong[0]
+    assert account_kind in report.wrong[0]

@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.admin.doctor import checks, facts
 from keelfs.admin.node import mirror_health
-from keelfs.admin.node.cluster_view import ClusterView, look
+from keelfs.admin.node.cluster_view import ClusterView, query_group
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import GroupBackups
@@ -27,7 +27,7 @@ OTHER_DISK = "n2 at h:201 does not have this member's data"
 
 
 def view_of(cluster: FakeCluster, *node_names: str) -> ClusterView:
-    return look([admin_of(name) for name in node_names or ("n1",)], cluster.connect)
+    return query_group([admin_of(name) for name in node_names or ("n1",)], cluster.connect)
 
 
 def verdict(cluster: FakeCluster, *node_names: str) -> HealthVerdict:
@@ -40,7 +40,7 @@ def three_nodes() -> FakeCluster:
 
 def test_a_healthy_cluster_is_ok() -> None:
     view = view_of(three_nodes())
-    assert (view.cluster_id, view.leader, view.term, view.quorum, view.together) == (CLUSTER, "n1", 3, 2, 3)
+    assert (view.cluster_id, view.leader, view.term, view.quorum, view.reachable_voters) == (CLUSTER, "n1", 3, 2, 3)
     assert [(node.name, node.role, node.answers, node.reachable, node.lag) for node in view.nodes] == [
         ("n1", "leader", True, True, 0),
         ("n2", "follower", True, True, 0),
@@ -56,7 +56,7 @@ def test_all_nodes_are_queried_whichever_address_is_given() -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "level", "problems", "may_lose"),
+    ("faults", "level", "problems", "may_lose"),
     [
         ({"silent": {"n2"}}, Level.DEGRADED, ("n2 does not answer at h:201",), 0),
         ({"cut": {"n3"}}, Level.DEGRADED, ("n3 is not connected to the leader n1",), 0),
@@ -72,9 +72,9 @@ def test_all_nodes_are_queried_whichever_address_is_given() -> None:
     ],
 )
 def test_each_node_problem_is_reported_with_its_level(
-    what: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int
+    faults: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int
 ) -> None:
-    health = verdict(replace(three_nodes(), **what))
+    health = verdict(replace(three_nodes(), **faults))
     assert (health.level, health.may_lose) == (level, may_lose)
     texts = tuple(problem.text for problem in health.problems)
     assert texts[: 1 if level is Level.DOWN else None] == problems  # the first problem explains an outage
@@ -150,7 +150,7 @@ def test_a_caught_up_learner_is_reported_as_needing_promotion() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "error", "says"),
+    ("status", "error", "message"),
     [
         ({"lag_ms": 3000}, "", ""),
         ({"store": ""}, "", "no backup protects volume v"),
@@ -164,15 +164,15 @@ def test_a_caught_up_learner_is_reported_as_needing_promotion() -> None:
         ({"since_s": 1, "rehearsed_s": 10**6 - 86400}, "", ""),
     ],
 )
-def test_missing_or_failing_backups_degrade_the_cluster(status: dict[str, Any], error: str, says: str) -> None:
+def test_missing_or_failing_backups_degrade_the_cluster(status: dict[str, Any], error: str, message: str) -> None:
     backup_status = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
     backups = GroupBackups(backup_status, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
     level, problems, *_ = judge(replace(view_of(three_nodes()), backups=backups))
-    assert level is (Level.DEGRADED if says else Level.OK)
-    assert says in "".join(map(str, problems))
+    assert level is (Level.DEGRADED if message else Level.OK)
+    assert message in "".join(map(str, problems))
 
 
-def test_a_node_of_another_cluster_at_a_members_address_does_not_count() -> None:
+def test_a_foreign_node_at_a_members_address_counts_as_not_answering() -> None:
     cluster = three_nodes()
     cluster.clusters = {"n3": "another"}
     view = view_of(cluster)

@@ -33,29 +33,29 @@ def test_a_missing_vote_is_detected_while_the_server_is_still_starting(monkeypat
 
     If its last run had coincided with an election, the node stayed ready for its whole recovery.
     """
-    ending, led = threading.Event(), Mock(side_effect=ClientError("there is no leader"))
+    ending, leader_view = threading.Event(), Mock(side_effect=ClientError("there is no leader"))
     for name, value in {"client_of": Mock(), "POLL_S": 0.001, "_VOTE_RECHECK_S": 0}.items():
         monkeypatch.setattr(group_keeper, name, value)
-    monkeypatch.setattr(group_keeper.GroupKeeper, "_leader_view", led)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_leader_view", leader_view)
     monkeypatch.setattr(group_keeper.GroupKeeper, "_step", lambda _: ending.wait())
     first = Mock(data=Path(), settings=NodeSettings("b", "b:7420", "b:7421", "b:7422"))
     keeper = group_keeper.GroupKeeper(first, 2, Mock(), ending)
-    assert keeper.is_missed
+    assert keeper.is_vote_missing
     keeper.start()
     try:
-        wait_for(lambda: not keeper.is_missed, "a group without a leader misses no vote")
-        led.side_effect = lambda _: members_reply(missing)
-        wait_for(lambda: keeper.is_missed, "the new leader misses the vote")
-        led.side_effect = lambda _: members_reply("a b")
-        wait_for(lambda: not keeper.is_missed, "the vote counts again")
+        wait_for(lambda: not keeper.is_vote_missing, "a group without a leader misses no vote")
+        leader_view.side_effect = lambda _: members_reply(missing)
+        wait_for(lambda: keeper.is_vote_missing, "the new leader misses the vote")
+        leader_view.side_effect = lambda _: members_reply("a b")
+        wait_for(lambda: not keeper.is_vote_missing, "the vote counts again")
     finally:
         ending.set()
         keeper.join()
 
 
 def test_a_group_uses_the_first_groups_members_if_none_of_its_nodes_exists() -> None:
-    assert group_rules.wanted((), FIRST) == group_rules.wanted(("x", "y"), FIRST) == FIRST
-    assert group_rules.wanted(("c", "d", "x"), FIRST) == {"c": True, "d": True}
+    assert group_rules.desired_members((), FIRST) == group_rules.desired_members(("x", "y"), FIRST) == FIRST
+    assert group_rules.desired_members(("c", "d", "x"), FIRST) == {"c": True, "d": True}
 
 
 @pytest.mark.parametrize(

@@ -62,9 +62,9 @@ def failing(data: bytes) -> Iterator[ImagePiece]:
 
 
 @pytest.mark.parametrize("old", [None, b"precious"])
-@pytest.mark.parametrize("wrong", ["cut", "damaged", "too long", "empty", "dies"])
+@pytest.mark.parametrize("fault", ["cut", "damaged", "too long", "empty", "dies"])
 def test_a_failed_download_leaves_no_partial_file_and_keeps_the_old_file(
-    tmp_path: Path, data: bytes, wrong: str, old: bytes | None
+    tmp_path: Path, data: bytes, fault: str, old: bytes | None
 ) -> None:
     sent, pattern = {
         "cut": (pieces(data[:-200], len(data)), "ended after"),
@@ -72,7 +72,7 @@ def test_a_failed_download_leaves_no_partial_file_and_keeps_the_old_file(
         "too long": (pieces(data, 250), "300 bytes of a state image of 250"),
         "empty": (iter(()), "ended after 0"),
         "dies": (failing(data), "the node died"),
-    }[wrong]
+    }[fault]
     if old is not None:
         (tmp_path / "f").write_bytes(old)
     with pytest.raises(ClientError, match=pattern):

@@ -169,7 +169,7 @@ def test_promoting_an_unknown_node_fails() -> None:
 
 
 class JustStartedNode:
-    """A node that was just started, and has not heard yet that it is a member."""
+    """A node that has just started, and does not know yet that it is a member."""
 
     def __init__(self, node: FakeNode, times: int) -> None:
         self._node = node

@@ -114,7 +114,7 @@ def test_a_copied_directory_is_refused_until_the_old_path_resolves_to_it(tmp_pat
     assert local_plan.plan(copy).url == local_plan.plan(former).url == plan.url
 
 
-def test_down_signals_only_the_process_that_holds_the_lock(tmp_path: Path) -> None:
+def test_keelfs_down_signals_only_the_process_that_holds_the_lock(tmp_path: Path) -> None:
     local_plan.plan(tmp_path)
     with local_plan.locked(tmp_path), subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
         (tmp_path / "up.lock").write_text(f"{bystander.pid}\n")  # as from another PID namespace
@@ -142,7 +142,7 @@ def test_ports_do_not_overlap() -> None:
     assert all(1024 < number < 32768 for number in numbers)
 
 
-def test_a_users_file_named_path_is_kept(tmp_path: Path) -> None:
+def test_planning_does_not_overwrite_a_users_file_called_path(tmp_path: Path) -> None:
     (tmp_path / "path").write_text("mine")
     local_plan.plan(tmp_path)
     assert (tmp_path / "path").read_text() == "mine"
@@ -163,7 +163,7 @@ def test_stopping_a_copy_does_not_unmount_the_originals_mounts(tmp_path: Path, m
 
 def test_stopping_a_hard_linked_copy_does_not_stop_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local_plan.plan(original := tmp_path / "old")
-    monkeypatch.setattr(stopping, "end", Mock())
+    monkeypatch.setattr(stopping, "stop_holders", Mock())
     with local_plan.locked(original):
         with pytest.raises(ClientError, match=f"is a hard link to {original}/"):
             stopping.stop(shutil.copytree(original, tmp_path / "copy", copy_function=os.link))

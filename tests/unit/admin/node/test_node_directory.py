@@ -32,16 +32,16 @@ def raft_log_of(directory: Path) -> RaftLog:
 
 
 def test_founding_turns_an_empty_directory_into_a_single_voter(tmp_path: Path) -> None:
-    membership = node_directory.found(tmp_path / "d", N1)
+    membership = node_directory.found_new_cluster(tmp_path / "d", N1)
     assert [(m.name, m.peer, m.voter) for m in membership.members] == [("n1", "127.0.0.1:7422", True)]
     assert node_directory.is_node(tmp_path / "d")
     assert node_settings.read(tmp_path / "d") == N1
 
 
 def test_founding_a_directory_twice_is_refused(tmp_path: Path) -> None:
-    node_directory.found(tmp_path, N1)
+    node_directory.found_new_cluster(tmp_path, N1)
     with pytest.raises(ClientError, match="belongs to a cluster's node already"):
-        node_directory.found(tmp_path, complete(name="n2", listen="127.0.0.1:1000"))
+        node_directory.found_new_cluster(tmp_path, complete(name="n2", listen="127.0.0.1:1000"))
     assert node_settings.read(tmp_path) == N1
 
 
@@ -50,11 +50,11 @@ def test_founding_is_refused_while_a_server_uses_the_directory(tmp_path: Path) -
     fd = disk.lock(str(tmp_path))
     try:
         with pytest.raises(ClientError, match="a server runs on"):
-            node_directory.found(tmp_path, N1)
+            node_directory.found_new_cluster(tmp_path, N1)
         assert node_settings.read(tmp_path) is None
     finally:
         disk.close(fd)
-    node_directory.found(tmp_path, N1)
+    node_directory.found_new_cluster(tmp_path, N1)
 
 
 def test_founding_refuses_certificates_that_do_not_match_the_node(tmp_path: Path) -> None:
@@ -71,20 +71,20 @@ def test_founding_refuses_certificates_that_do_not_match_the_node(tmp_path: Path
     }
     for pattern, files in bad_files.items():
         with pytest.raises(ClientError, match=pattern):
-            node_directory.found(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420", tls=files))
+            node_directory.found_new_cluster(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420", tls=files))
     assert not (tmp_path / "d").exists()
 
 
 def test_a_non_loopback_address_requires_certificates(tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="reachable from other machines"):
-        node_directory.found(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420"))
+        node_directory.found_new_cluster(tmp_path / "d", complete(name="n1", listen="10.0.0.1:7420"))
     assert not (tmp_path / "d").exists()
 
 
 def test_forget_leaves_the_directory_empty(tmp_path: Path) -> None:
     node_directory.join(tmp_path, N1, "11111111-1111-1111-1111-111111111111")
     assert node_directory.is_node(tmp_path)
-    node_directory.forget(tmp_path)
+    node_directory.undo_join(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -142,11 +142,11 @@ def test_restore_requires_an_empty_directory(tmp_path: Path, image: Path) -> Non
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("where", [10, 60, 700, -20])
-def test_a_damaged_image_is_not_restored(tmp_path: Path, image: Path, where: int) -> None:
+@pytest.mark.parametrize("offset", [10, 60, 700, -20])
+def test_a_damaged_image_is_not_restored(tmp_path: Path, image: Path, offset: int) -> None:
     data = bytearray(image.read_bytes())
     intact = bytes(data)
-    data[where] ^= 1
+    data[offset] ^= 1
     image.write_bytes(data)
     with pytest.raises(ClientError, match="damaged"):
         node_directory.restore(image, tmp_path / "d", N1)
@@ -210,20 +210,15 @@ def create_survivor(directory: Path, entries: int) -> None:
 def test_inspecting_a_survivor_reports_its_log_and_changes_nothing(tmp_path: Path) -> None:
     create_survivor(tmp_path, 9)
     survivor = node_directory.survivor_of(tmp_path)
-    assert (survivor.name, survivor.last_term, survivor.last_index, survivor.first_index, survivor.state_index) == (
-        "n2",
-        5,
-        9,
-        1,
-        0,
-    )
+    assert (survivor.name, survivor.last_term, survivor.last_index) == ("n2", 5, 9)
+    assert (survivor.first_index, survivor.state_index) == (1, 0)
     assert survivor.membership.voters == {"n1", "n2", "n3"}
     assert node_directory.survivor_of(tmp_path) == survivor
 
 
 def test_recovery_makes_a_survivor_the_only_voter_under_a_new_cluster_id(tmp_path: Path) -> None:
     create_survivor(tmp_path, 9)
-    before, after = node_directory.go_alone(tmp_path)
+    before, after = node_directory.recover_alone(tmp_path)
     assert (before.last_term, before.last_index) == (5, 9)
     assert (after.last_term, after.last_index) == (6, 11)
     assert after.membership.voters == {"n2"}
@@ -249,9 +244,9 @@ def test_a_recovery_interrupted_by_a_crash_can_be_repeated(tmp_path: Path, monke
     with monkeypatch.context() as patch:
         patch.setattr(RaftLog, "save_vote" if step == "after the identity" else "append", killed)
         with pytest.raises(Killed):
-            node_directory.go_alone(tmp_path)
+            node_directory.recover_alone(tmp_path)
     assert node_directory.survivor_of(tmp_path).membership.voters == {"n1", "n2", "n3"}  # so it cannot elect itself
-    _, after = node_directory.go_alone(tmp_path)
+    _, after = node_directory.recover_alone(tmp_path)
     assert after.membership.voters == {"n2"}
     assert (after.last_index, after.name) == (11, "n2")
 
@@ -260,13 +255,13 @@ def test_recovery_refuses_a_node_whose_state_has_diverged(tmp_path: Path) -> Non
     create_survivor(tmp_path, 3)
     diverged.mark(RealDisk(), str(tmp_path), "digest of entry 2")
     with pytest.raises(ClientError, match="digest of entry 2"):
-        node_directory.go_alone(tmp_path)
+        node_directory.recover_alone(tmp_path)
 
 
 def test_recovery_refuses_a_node_that_was_never_a_member(tmp_path: Path) -> None:
     node_directory.join(tmp_path, N1, "11111111-1111-1111-1111-111111111111")
     with pytest.raises(ClientError, match="no member of its cluster"):
-        node_directory.go_alone(tmp_path)
+        node_directory.recover_alone(tmp_path)
     with pytest.raises(ClientError, match="not the data directory of a node"):
         node_directory.survivor_of(tmp_path / "missing")
     assert not (tmp_path / "missing").exists()

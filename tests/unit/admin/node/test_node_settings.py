@@ -13,7 +13,7 @@ import pytest
 from keelfs.admin.node import node_settings
 from keelfs.admin.node.node_settings import NodeSettings, complete
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands.server import configured
+from keelfs.cli.commands.server import build_config
 from keelfs.metaserver.config import ServerConfig
 from keelfs.tls.contexts import TlsFiles
 
@@ -24,19 +24,23 @@ FLAGS = dict.fromkeys(("name", *ADDRESSES, "tls_ca", "tls_cert", "tls_key"), "")
 
 def test_missing_addresses_are_derived_from_the_listen_address() -> None:
     assert (SETTINGS.listen, SETTINGS.admin, SETTINGS.peer) == ("10.0.0.1:7420", "10.0.0.1:7421", "10.0.0.1:7422")
-    assert (SETTINGS.told_client, SETTINGS.told_admin, SETTINGS.told_peer) == (SETTINGS.listen, SETTINGS.admin, SETTINGS.peer)
+    assert (SETTINGS.client_address, SETTINGS.admin_address, SETTINGS.peer_address) == (
+        SETTINGS.listen,
+        SETTINGS.admin,
+        SETTINGS.peer,
+    )
     assert complete(name="n1", listen="[::1]").peer == "[::1]:7422"
 
 
 def test_advertised_addresses_replace_the_listen_addresses_in_the_membership() -> None:
     settings = complete(name="n1", listen="0.0.0.0:1000", advertise=("a:1", "b:2", "c:3"))
-    assert (settings.told_client, settings.told_admin, settings.told_peer) == ("a:1", "b:2", "c:3")
+    assert (settings.client_address, settings.admin_address, settings.peer_address) == ("a:1", "b:2", "c:3")
     member = settings.member("x")
     assert (member.client, member.admin, member.peer) == ("a:1", "b:2", "c:3")
 
 
 @pytest.mark.parametrize(
-    ("says", "given"),
+    ("message", "overrides"),
     {
         "is not a node name": {"name": "N1"},
         "means all addresses": {"listen": "0.0.0.0:7420"},
@@ -47,9 +51,9 @@ def test_advertised_addresses_replace_the_listen_addresses_in_the_membership() -
         "is not an address": {"advertise": ("", "http://x", "")},
     }.items(),
 )
-def test_invalid_names_and_addresses_are_usage_errors(says: str, given: dict[str, Any]) -> None:
-    with pytest.raises(ClientError, match=re.escape(says)) as raised:
-        complete(**{"name": "n1", "listen": "10.0.0.1:7420", **given})
+def test_invalid_names_and_addresses_are_usage_errors(message: str, overrides: dict[str, Any]) -> None:
+    with pytest.raises(ClientError, match=re.escape(message)) as raised:
+        complete(**{"name": "n1", "listen": "10.0.0.1:7420", **overrides})
     assert raised.value.exit_code == 2
 
 
@@ -71,7 +75,7 @@ def valid_document() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("says", "data"),
+    ("message", "data"),
     {
         "not JSON": b"{",
         "not JSON (": b"\xff\xfe",
@@ -87,9 +91,9 @@ def valid_document() -> dict[str, Any]:
         "is not a node name": json.dumps(valid_document() | {"name": "../n"}).encode(),
     }.items(),
 )
-def test_each_mistake_in_node_json_is_explained(tmp_path: Path, says: str, data: bytes) -> None:
+def test_each_mistake_in_node_json_is_explained(tmp_path: Path, message: str, data: bytes) -> None:
     (tmp_path / "node.json").write_bytes(data)
-    with pytest.raises(ClientError, match=re.escape(says)) as raised:
+    with pytest.raises(ClientError, match=re.escape(message)) as raised:
         node_settings.read(tmp_path)
     assert raised.value.exit_code == 2
 
@@ -98,25 +102,15 @@ def test_each_mistake_in_node_json_is_explained(tmp_path: Path, says: str, data:
 
 
 def config(directory: Path, insecure: bool | None = None, **flags: str) -> ServerConfig:
-    return configured(directory, {**FLAGS, **flags}, insecure)
+    return build_config(directory, {**FLAGS, **flags}, insecure)
 
 
-def test_a_node_needs_no_flags(tmp_path: Path) -> None:
+def test_a_server_without_flags_uses_node_json(tmp_path: Path) -> None:
     node_settings.write(tmp_path, SETTINGS)
     server_config = config(tmp_path)
-    assert (
-        server_config.name,
-        server_config.listen,
-        server_config.admin,
-        server_config.peer_listen,
-        server_config.insecure,
-    ) == (
-        "n1",
-        "10.0.0.1:7420",
-        "10.0.0.1:7421",
-        "10.0.0.1:7422",
-        True,
-    )
+    assert (server_config.name, server_config.insecure) == ("n1", True)
+    addresses = server_config.listen, server_config.admin, server_config.peer_listen
+    assert addresses == ("10.0.0.1:7420", "10.0.0.1:7421", "10.0.0.1:7422")
 
 
 def test_flags_override_node_json(tmp_path: Path) -> None:

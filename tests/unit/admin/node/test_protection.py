@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node import protection
-from keelfs.admin.node.cluster_view import ClusterView, look
+from keelfs.admin.node.cluster_view import ClusterView, query_group
 from keelfs.admin.node.health import judge
 from keelfs.dashboard import advice
 from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
@@ -29,7 +29,7 @@ def view_with(*mirrors: KnownMirror, **status: Any) -> ClusterView:
     reply = StatusReply(backup=backup_status, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
     backups = protection.of_status(reply)
     assert backups is not None
-    view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
+    view = query_group([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
     return replace(view, backups=backups, mirrors=mirrors)
 
 

@@ -80,15 +80,15 @@ def test_readiness_is_sent_to_the_notify_socket(tmp_path: Path, monkeypatch: pyt
         listener.bind("\0" + name[1:] if abstract else name)
         listener.settimeout(10)
         monkeypatch.setenv("NOTIFY_SOCKET", name)
-        ReadyPipe(-1).tell()
+        ReadyPipe(-1).report_ready()
         assert listener.recv(100) == b"READY=1"
 
 
 def test_a_missing_notify_socket_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    ReadyPipe(-1).tell()
+    ReadyPipe(-1).report_ready()
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "nobody"))
-    ReadyPipe(-1).tell()
+    ReadyPipe(-1).report_ready()
 
 
 def test_the_server_unit_allows_mincore() -> None:

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from itertools import chain
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.admin.stores.garbage import find, needed
+from keelfs.admin.stores.garbage import collect_needed, find
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes
 from keelfs.base.saved_steps import saved_steps
 from keelfs.objects import garbage, sharing
-from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, slice_of
+from keelfs.objects.garbage import NeededSlices, ObjectKind, SliceSet, slice_of
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError
@@ -29,16 +28,16 @@ NOW_S = 10_000.0
 def classified(
     store: ObjectStore,
     volume: str,
-    metadata: Callable[[], garbage.Needed],
+    metadata: Callable[[], garbage.NeededSlices],
     older_than_s: float,
     now_s: Callable[[], float] = time.time,
 ) -> garbage.GarbageReport:
     """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
-    return garbage.sum_tallies(garbage.survey(store, volume, metadata(), now_s() - older_than_s, garbage.Keys()), [])
+    return garbage.sum_tallies(garbage.survey(store, volume, metadata(), now_s() - older_than_s, garbage.KeyRange()), [])
 
 
-def metadata() -> Needed:
-    return Needed(SliceSet([1, 70_000]), SliceSet([2]), [(10, 19)], 100_000)
+def metadata() -> NeededSlices:
+    return NeededSlices(SliceSet([1, 70_000]), SliceSet([2]), [(10, 19)], 100_000)
 
 
 def filled_store() -> MemoryStore:
@@ -82,15 +81,15 @@ def test_young_objects_are_not_garbage() -> None:
 def test_an_interrupted_listing_removes_nothing() -> None:
     class FailingStore(MemoryStore):
         def list(self, prefix: str) -> Iterator[ObjectInfo]:
-            def broken() -> Iterator[ObjectInfo]:
-                raise ObjectStoreError("the store is away", transient=True)
-
-            return chain(super().list(prefix), broken())
+            yield from super().list(prefix)
+            if prefix == "v/":  # only the main listing fails, after it has yielded the leaked objects
+                raise ObjectStoreError("the store is unavailable", transient=True)
 
     store = FailingStore()
     store.objects = filled_store().objects
     with pytest.raises(ObjectStoreError):
-        classified(store, "v", metadata, 0, lambda: NOW_S)
+        removed(store, classified(store, "v", metadata, 0, lambda: NOW_S))
+    assert store.objects == filled_store().objects
 
 
 def test_gc_rechecks_references_before_deleting() -> None:
@@ -140,7 +139,7 @@ def test_an_incomplete_list_of_slices_in_use_is_rejected() -> None:
     """A piece that is missing would make live data look like garbage."""
     first = admin_pb2.SlicesInUsePiece(index=7, next_slice=50, used=[1, 2], allocated=[30, 39, 10, 19])
     last = admin_pb2.SlicesInUsePiece(index=7, next_slice=50, pending_deletions=[3], end=True)
-    complete = needed([first, last])
+    complete = collect_needed([first, last])
     assert (1 in complete.used, 3 in complete.pending_deletions, complete.allocated, complete.next_slice) == (
         True,
         True,
@@ -150,7 +149,7 @@ def test_an_incomplete_list_of_slices_in_use_is_rejected() -> None:
     other = admin_pb2.SlicesInUsePiece(index=8, next_slice=50, end=True)
     for pieces in ([], [first], [first, other], [last, first], [last, last]):
         with pytest.raises(ClientError):
-            needed(pieces)
+            collect_needed(pieces)
 
 
 def test_data_shared_with_a_loaded_volume_is_not_garbage(tmp_path: Path) -> None:
@@ -158,7 +157,7 @@ def test_data_shared_with_a_loaded_volume_is_not_garbage(tmp_path: Path) -> None
     for number in (1, 2, 3):
         store.put(object_key("v", number, 0, 1), [b"x"])
     sharing.declare(store, "v", "ab", 2)
-    metadata = lambda: Needed(SliceSet(), SliceSet(), [], 9)  # noqa: E731
+    metadata = lambda: NeededSlices(SliceSet(), SliceSet(), [], 9)  # noqa: E731
     report = classified(store, "v", metadata, 0, lambda: 1e12)
     assert [info.key for info in report.leaked] == [object_key("v", 3, 0, 1)]
     sharing.declare(store, "v", "cd", 3)  # between the scan and the removal
@@ -169,7 +168,7 @@ def test_data_shared_with_a_loaded_volume_is_not_garbage(tmp_path: Path) -> None
 @pytest.mark.parametrize("processes", [1, 2])
 def test_listing_in_key_ranges_finds_the_same_garbage_as_one_listing(tmp_path: Path, processes: int) -> None:
     store, used = LocalDir(tmp_path / "objects"), [1, 1_100_000, 2_100_000, 10_100_000]
-    state = Needed(SliceSet(used), SliceSet(), [], 1 << 40)
+    state = NeededSlices(SliceSet(used), SliceSet(), [], 1 << 40)
     leaked = sorted(object_key("v", number, 0, 1) for number in (2, 1_000_000, 3_000_000, 10_999_999, 11_000_000))
     unknown = ["v/a", "v/chunks/1.x", "v/chunks/1/x", "v/chunks/10x", "v/z"]
     for key in (*leaked, *unknown, *[object_key("v", number, 0, 1) for number in used]):
@@ -189,7 +188,7 @@ def test_a_listing_that_resumes_keeps_its_ranges_and_skips_the_finished_ones(tmp
     def leaked(used: list[int], new: list[int]) -> list[int | None]:
         for number in new:
             store.put(object_key("v", number, 0, 1), [b"x"])
-        state = Needed(SliceSet(used), SliceSet(), [], 1 << 40)
+        state = NeededSlices(SliceSet(used), SliceSet(), [], 1 << 40)
         with saved_steps(tmp_path, "gc", print) as steps, open(tmp_path / "leaked", "w+") as file:
             report = find(store.url, "v", state, 1e12, Processes(processes), file, steps)
             return [garbage.slice_of("v", info.key) for info in report.leaked]

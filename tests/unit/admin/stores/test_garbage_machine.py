@@ -11,14 +11,14 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from keelfs.admin.stores.garbage import needed
+from keelfs.admin.stores.garbage import collect_needed
 from keelfs.core import entry as e
 from keelfs.core import invariants, reads
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.model import CopiedRange
 from keelfs.core.ops.compact_chunk import digest
 from keelfs.metaserver.replica import slices_in_use
-from keelfs.objects.garbage import Needed, ObjectKind
+from keelfs.objects.garbage import NeededSlices, ObjectKind
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 
@@ -61,11 +61,9 @@ class Garbage(RuleBasedStateMachine):
 
     @rule(client=CLIENT, which=FILE_INDEX, at=OFFSET, length=st.integers(1, 3), number=st.integers(0, 10**6))
     def commit(self, client: int, which: int, at: int, length: int, number: int) -> None:
-        """Commit any slice number, allocated or not. Live numbers are skipped, because reusing one would be a bug of the
-        client.
-        """
+        """Commit any slice number, allocated or not. Live numbers are skipped, because reusing one would be a client bug."""
         number %= self.last_allocated + 2
-        if self.judge().kind(number) is not ObjectKind.LIVE:
+        if self.needed_slices().kind(number) is not ObjectKind.LIVE:
             self.send(client, e.CommitSlices(self.files[which], (e.NewSlice(0, at, number, length, 0, length),), 0, False))
 
     @rule(which=FILE_INDEX, to=FILE_INDEX, at=OFFSET, at2=OFFSET, length=st.integers(1, 9))
@@ -87,7 +85,7 @@ class Garbage(RuleBasedStateMachine):
     def repack(self, client: int, which: int, number: int, named: list[int]) -> None:
         number %= self.last_allocated + 2
         row = reads.read_slices(self.world.txn, self.files[which], 0, 1).chunks.get(0, [])
-        if self.judge().kind(number) is not ObjectKind.LIVE:
+        if self.needed_slices().kind(number) is not ObjectKind.LIVE:
             copies = tuple(CopiedRange(extent.slice, extent.off, extent.length, extent.pos) for extent in row)
             self.send(client, e.Repack(number, 100, copies, tuple((self.files[index], 0) for index in named)))
 
@@ -101,12 +99,12 @@ class Garbage(RuleBasedStateMachine):
     def work_off_the_queue(self) -> None:
         self.send(2, e.FinishDeletes(tuple(deletion.slice for deletion in reads.pending_deletions(self.world.txn))))
 
-    def judge(self) -> Needed:
-        return needed(slices_in_use.pieces(self.world.txn, self.world.index))
+    def needed_slices(self) -> NeededSlices:
+        return collect_needed(slices_in_use.pieces(self.world.txn, self.world.index))
 
     @invariant()
     def garbage_stays_garbage(self) -> None:
-        usage = self.judge()
+        usage = self.needed_slices()
         kinds = {number: usage.kind(number) for number in range(1, self.last_allocated + 1)}
         leaked = {number for number, kind in kinds.items() if kind is ObjectKind.LEAKED}
         assert self.leaked <= leaked

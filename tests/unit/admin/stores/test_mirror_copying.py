@@ -24,7 +24,7 @@ from keelfs.base.rate import Pace
 from keelfs.core.cluster.positions import EVERY_VOLUME
 from keelfs.objects import block, ownership, policies, sharing
 from keelfs.objects.block import BlockId
-from keelfs.objects.garbage import Needed, ObjectKind, SliceSet
+from keelfs.objects.garbage import NeededSlices, ObjectKind, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectMissing, ObjectStoreError
@@ -120,7 +120,7 @@ class Mirror:
     def worker(self, threads: int = 2, **options: Any) -> MirrorCopier:
         return MirrorCopier(self, pace=Pace(0), threads=threads, **options)  # type: ignore[arg-type]
 
-    def is_whole(self) -> bool:
+    def has_all_blocks(self) -> bool:
         def blocks(store: LocalDir) -> dict[str, bytes]:
             return {info.key: store.get(info.key) for info in store.list("v/chunks/")}
 
@@ -156,7 +156,7 @@ def test_a_restarted_worker_copies_only_the_remaining_blocks(mirror: Mirror, mon
     assert copied == sorted(copied, key=lambda key: int(key.split("/")[-1].split("_")[0]))  # oldest first
     outcome = mirror.worker().once()
     assert outcome.blocks == blocks - already_copied  # nothing twice
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
     assert sharing.last_shared(mirror.own, "v") == 3
     assert (mirror.reports[-1].data_index, mirror.reports[-1].pending_bytes) == (mirror.index, 0)
     assert mirror.worker().once().blocks == 0
@@ -169,7 +169,7 @@ def test_later_data_is_copied_and_reported(mirror: Mirror) -> None:
     mirror.write(2, 2 * BLOCK)
     mirror.arrived.append(77)  # written and removed between two polls
     assert worker.catch_up()
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
     assert (mirror.reports[-1].data_index, mirror.reports[-1].lost_blocks) == (mirror.index, 0)
     report_count = len(mirror.reports)
     assert worker.catch_up()
@@ -201,7 +201,7 @@ def test_a_lost_block_marks_its_volume_incomplete_until_a_check_finds_it(mirror:
     assert worker.catch_up()
     assert (mirror.reports[-1].data_index, mirror.reports[-1].incomplete) == (mirror.index, [mirror.id])
     mirror.write(2, 20)
-    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    worker.rescan(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
     assert worker.catch_up()
     assert not mirror.reports[-1].incomplete
 
@@ -215,7 +215,7 @@ def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror,
     worker = mirror.worker()
     worker.once()
     monkeypatch.setattr(policies, "check", lose_a_block)  # the last step of a full scan
-    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    worker.rescan(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
     assert worker.catch_up()
     assert mirror.reports[-1].incomplete == [mirror.id]
 
@@ -226,7 +226,7 @@ def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, m
     rules = {mirror.own.url: [policies.PolicyFinding(True, "a rule deletes objects")]}
     monkeypatch.setattr(policies, "check", lambda url, prefixes: rules.pop(url, []))
     for expected in (("a rule deletes objects", [EVERY_VOLUME]), ("", [])):
-        worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+        worker.rescan(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
         assert worker.catch_up()
         assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == expected
 
@@ -253,7 +253,7 @@ def test_a_deep_check_replaces_damaged_objects(mirror: Mirror, monkeypatch: pyte
     assert mirror.worker().once().blocks == 0
     outcome = mirror.worker(deep=True).once()
     assert (outcome.blocks, outcome.there) == (1, 4)
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
 
 
 def test_data_of_volumes_that_are_not_selected_is_not_copied(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -281,7 +281,7 @@ def test_a_waiting_worker_is_replaced_when_the_store_address_changes(mirror: Mir
     with pytest.raises(Replacement):
         mirror.worker(patient=True, sleep=readdress).once()
     mirror.worker().once()
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
 
 
 def test_an_empty_store_at_the_sources_address_does_not_make_the_mirror_complete(mirror: Mirror, tmp_path: Path) -> None:
@@ -348,7 +348,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def check_hourly(*groups: Mirror) -> None:
     for group in groups:
-        group.worker().look_again(lambda group=group: nullcontext(group))  # type: ignore[misc,arg-type]
+        group.worker().rescan(lambda group=group: nullcontext(group))  # type: ignore[misc,arg-type]
 
 
 @pytest.mark.usefixtures("at_once")
@@ -381,9 +381,9 @@ def test_two_former_owners_of_one_bucket_do_not_remove_each_others_copies(mirror
     check_hourly(other, mirror)
     assert mirror.stored_slices("w") == [1]
     mirror_store.mark(mirror.own, "other")
-    mirror_store.require_no_other(mirror.own, other.own_volumes())
+    mirror_store.require_no_other_mirror(mirror.own, other.own_volumes())
     with pytest.raises(ClientError, match=r"another mirror \(other\)"):
-        mirror_store.require_no_other(mirror.own, mirror.own_volumes())
+        mirror_store.require_no_other_mirror(mirror.own, mirror.own_volumes())
 
 
 def test_a_volume_that_lives_in_the_mirrors_store_does_not_count_as_copied(mirror: Mirror) -> None:
@@ -407,7 +407,7 @@ def test_volumes_moving_to_one_store_are_each_read_from_their_former_store(
     ]
     monkeypatch.setattr(mirror, "own_volumes", lambda: volumes)
     mirror.worker().once()
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
 
 
 @pytest.mark.usefixtures("at_once")
@@ -524,8 +524,8 @@ def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.Monke
 
 
 def test_the_needed_slices_of_two_groups_are_their_union() -> None:
-    first = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
-    both = first.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
+    first = NeededSlices(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
+    both = first.joined(NeededSlices(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
     kinds = [ObjectKind.LIVE] * 3 + [ObjectKind.QUEUED] + [ObjectKind.WRITING] * 3 + [ObjectKind.LEAKED, ObjectKind.UNKNOWN]
     assert [both.kind(number) for number in (1, 3, 1 << 20, 2, 15, 30, 51, 45, 60)] == kinds
 
@@ -539,10 +539,10 @@ def test_a_destroyed_volumes_objects_are_removed_from_the_mirror(mirror: Mirror,
     monkeypatch.setattr(mirror, "own_volumes", list)
     worker = mirror.worker(clock=lambda: now_s[0])  # another process: it never saw the volume
     report_count = len(mirror.reports)
-    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    worker.rescan(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
     assert len(list(mirror.own.list("v/"))) == 1
     now_s[0] = mirror_copying.DELAY_S + 1
-    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    worker.rescan(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
     assert len(mirror.reports) == report_count
     assert not list(mirror.own.list("v/"))
 
@@ -558,13 +558,14 @@ def test_a_promoted_mirror_copies_the_remaining_blocks_from_the_old_store(
     volume = admin_pb2.Volume(id=1, name="v", settings_json=json.dumps(settings))
     monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
     assert mirror.worker().once().blocks == 8
-    assert mirror.is_whole()
+    assert mirror.has_all_blocks()
     assert not mirror.reports
 
 
 def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This happens when the lost site becomes a mirror of the promoted site. Its backups have the changes lost in the
-    promotion.
+    """This happens when the lost site becomes a mirror of the promoted site.
+
+    The lost site's backups contain the changes that were lost in the promotion.
     """
     monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
     monkeypatch.setattr(mirror_copying, "DELAY_S", 0.0)
@@ -594,10 +595,10 @@ def test_a_store_belongs_to_one_mirror_unless_it_is_adopted(mirror: Mirror, tmp_
     take_ownership(url, "m2", volumes, adopt=True)
     store = open_store(url)
     with pytest.raises(ClientError, match=r"is the store of a mirror \(m2\)"):
-        mirror_store.require_none(store)
+        mirror_store.require_not_mirror_store(store)
     mirror_store.note_prefixes(store, 1, {"v": "file:///source"})
     ownership.write(store, "v", ownership.Owner("c1", "u"))  # the mirror was promoted
-    mirror_store.require_none(store)
+    mirror_store.require_not_mirror_store(store)
     with pytest.raises(ClientError, match="the source's data is in"):
         take_ownership(mirror.source.url, "m1", volumes, adopt=True)
     mirror.write(1, 10)
@@ -626,7 +627,7 @@ def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror:
         mirror.index,
     )
     assert "keelfs file recall" in report.trouble
-    worker.look_again(lambda: nullcontext(mirror))
+    worker.rescan(lambda: nullcontext(mirror))
     worker.catch_up()
     assert (mirror.stored_slices(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")
 

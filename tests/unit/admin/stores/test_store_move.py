@@ -34,7 +34,7 @@ async def test_a_running_compaction_and_writer_switch_to_the_new_store_after_a_m
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def write_three_slices(name: bytes) -> None:
-        with await tree.unnamed(top) as file:
+        with await tree.create_unnamed(top) as file:
             for _ in range(3):
                 await file.append(os.urandom(10_000))
                 await file.sync()
@@ -59,7 +59,7 @@ async def test_a_running_compaction_and_writer_switch_to_the_new_store_after_a_m
 
 
 async def write(tree: Tree, name: bytes) -> None:
-    with await tree.unnamed(top := await tree.find(())) as file:
+    with await tree.create_unnamed(top := await tree.find(())) as file:
         await file.append(os.urandom(10_000))
         await file.sync()
         await tree.publish(file, top, name, always)

@@ -1,6 +1,4 @@
-"""Objects are adopted from a cluster that is gone, never from a live cluster, and from an unreachable cluster only
-on request.
-"""
+"""Adoption of objects: automatic if their cluster is gone, on request if it is unreachable, and only by force if it lives."""
 
 from __future__ import annotations
 
@@ -90,7 +88,7 @@ def denied() -> ClientError:
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("what", "by_itself", "asked"),
+    ("old_owner_state", "owner_by_default", "owner_on_request"),
     [
         ("lives", "old", "old"),
         ("moved", "new", "new"),
@@ -104,8 +102,8 @@ def denied() -> ClientError:
         ("denied", "old", "old"),
     ],
 )
-def test_adoption_depends_on_the_old_owners_state_and_the_effort(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, what: str, by_itself: str, asked: str
+def test_adoption_depends_on_the_old_owners_state_and_on_being_requested_or_forced(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, old_owner_state: str, owner_by_default: str, owner_on_request: str
 ) -> None:
     url = f"file://{tmp_path}/./objects/"
     ownership.write(open_store(f"file://{tmp_path}/elsewhere"), "docs", Owner("old", "u1"))
@@ -121,10 +119,10 @@ def test_adoption_depends_on_the_old_owners_state_and_the_effort(
         "restored while it was being destroyed": Cluster("third", url),
         "silent": Cluster("old", url, error=silent()),
         "denied": Cluster("old", url, error=denied()),
-    }[what]
-    other.docs.destroyed = what.startswith("restored")
-    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == by_itself
-    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED) == asked
+    }[old_owner_state]
+    other.docs.destroyed = old_owner_state.startswith("restored")
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == owner_by_default
+    assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED) == owner_on_request
     assert owner_after_claim(monkeypatch, tmp_path, other, Effort.FORCED) == "new"
 
 

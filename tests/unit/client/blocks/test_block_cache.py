@@ -235,7 +235,7 @@ def test_sampling_finds_the_old_files_among_many_directories(site: Site, monkeyp
     site.plant(40, 10)
     site.now_ns = time.time_ns() + max(KEPT_NS)
     disk = site.open(400)
-    disk.tend()
+    disk.maintain()
     keys = [f"v/chunks/1/{number // 10}/{number}" for number in range(240)]
     for key in keys:
         assert disk.holds(key, renew=True) or disk.put(key, DATA)
@@ -260,7 +260,7 @@ def test_processes_share_one_limit_whatever_their_volumes(site: Site) -> None:
         for thread in threads:
             step(thread)
     site.wait(20)
-    disks[0].tend()
+    disks[0].maintain()
     assert 5 <= len(site.cached_names()) == disks[0].usage.used // PAGE <= 10
 
 
@@ -269,11 +269,11 @@ def test_a_second_user_with_a_smaller_limit_does_not_empty_the_cache(site: Site,
     site.warm(site.open(10, owner="/mnt/large"), "abcdef")
     site.read(small := site.open(2, owner=owner), "x")
     site.wait(86400)
-    small.tend()
+    small.maintain()
     assert (site.cached_names(), small.usage.limit) == ("abcdefx", 10 * PAGE)
     site.now_ns += usage.LIMIT_KEPT_NS
     for _ in range(2):
-        small.tend()
+        small.maintain()
         site.wait(20)
     assert len(site.cached_names()) == 2
 
@@ -283,11 +283,11 @@ def test_a_mountpoint_lowers_its_own_limit_unless_another_process_needs_it(site:
     other = site.open(10)
     site.warm(site.open(10, owner="/mnt"), "abcdef")
     reopened = site.open(2, owner="/mnt")
-    reopened.tend()
+    reopened.maintain()
     if is_shared:
-        other.tend()
+        other.maintain()
     site.wait(20)
-    reopened.tend()
+    reopened.maintain()
     assert site.cached_names() == ("abcdef" if is_shared else "ef")
 
 
@@ -298,7 +298,7 @@ def test_a_stopped_process_holding_the_usage_lock_blocks_no_other_process(site: 
         fcntl.flock(record, fcntl.LOCK_EX)
         assert site.warm(disk, "abcd")
         assert site.cached_names() == "bcd"
-    disk.tend()
+    disk.maintain()
     assert site.open(3).usage.used == 3 * PAGE
 
 
@@ -314,13 +314,13 @@ def test_startup_scans_nothing_and_short_lived_processes_continue_the_sweep(
         patch.setattr(os, "scandir", pytest.fail)
         disk = site.open(1000)
         assert disk.read("v/chunks/0/3/3") == b"old"
-    disk.tend()
+    disk.maintain()
     assert 0 < disk.usage.used < 50 * PAGE
     for key in ("v/chunks/0/0/behind", "v/chunks/0/9/ahead"):
         assert disk.put(key, DATA)
     for _ in range(8):
         site.wait(1)
-        (disk := site.open(1000)).tend()
+        (disk := site.open(1000)).maintain()
     assert disk.usage.used == 122 * PAGE
 
 
@@ -328,7 +328,7 @@ def test_the_sweep_does_not_scan_if_it_cannot_record_its_progress(site: Site, mo
     disk = site.open()
     (site.directory / "usage").unlink()
     monkeypatch.setattr(os, "scandir", pytest.fail)
-    disk.tend()
+    disk.maintain()
 
 
 def test_the_sweep_cleans_up_after_a_killed_process(site: Site) -> None:
@@ -339,7 +339,7 @@ def test_the_sweep_cleans_up_after_a_killed_process(site: Site) -> None:
     for name, age_s in ((".tmp-old", 7200), (".tmp-young", 10)):
         (top / name).write_bytes(b"half")
         os.utime(top / name, (site.now_ns / SECOND_NS - age_s,) * 2)
-    disk.tend()
+    disk.maintain()
     assert (site.cached_names(), disk.usage.used) == (".tmp-younga", 2 * PAGE)
 
 
@@ -347,7 +347,7 @@ def test_the_sweep_cleans_up_after_a_killed_process(site: Site) -> None:
 def test_a_damaged_usage_record_is_rebuilt(site: Site, contents: bytes) -> None:
     site.read(disk := site.open(), "abc")
     (site.directory / "usage").write_bytes(contents)
-    disk.tend()
+    disk.maintain()
     assert (disk.usage.used, disk.usage.limit) == (3 * PAGE, 100 * PAGE)
 
 
@@ -356,7 +356,7 @@ def test_a_full_cache_keeps_working_after_its_files_are_deleted(site: Site, patt
     site.warm(disk := site.open(3), "abcd")
     for path in list(site.directory.parent.glob(pattern)):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
-    disk.tend()
+    disk.maintain()
     assert site.directory.exists() == (pattern != "cache")
     site.read(disk, "xyz")
     assert (site.cached_names(), disk.usage.used) == ("xyz", 3 * PAGE)
@@ -381,15 +381,15 @@ def test_the_cache_shrinks_to_keep_part_of_the_disk_free(
     assert site.warm(disk, "abcdef")
     assert site.cached_names() == "cdef"
     used_by_others = 73
-    disk.tend()
+    disk.maintain()
     assert (site.cached_names(), disk.space.is_full) == ("ef", False)
     used_by_others = 90
-    disk.tend()
+    disk.maintain()
     assert not site.warm(disk, "xy")
-    disk.tend()
+    disk.maintain()
     assert (site.cached_names(), disk.usage.used, disk.space.is_full, caplog.text.count("--cache-free")) == ("", 0, True, 1)
     used_by_others = 0
-    disk.tend()
+    disk.maintain()
     assert (disk.space.is_full, site.warm(disk, "z")) == (False, True)
 
 
@@ -411,7 +411,7 @@ class Disks:
     def __init__(self, top: Path) -> None:
         self.top = top
         self.clock = ManualClock()
-        self.answers = threading.Event()  # ends a hang
+        self.recovered = threading.Event()  # ends a hang
         self.opened: list[BlockCache] = []
 
     async def open(self, *names: str) -> BlockCache:
@@ -430,10 +430,10 @@ class Disks:
 
 @pytest.fixture
 async def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Disks]:
-    monkeypatch.setattr(CacheDisk, "tend", lambda _: None)
+    monkeypatch.setattr(CacheDisk, "maintain", lambda _: None)
     disks = Disks(tmp_path)
     yield disks
-    disks.answers.set()
+    disks.recovered.set()
     for cache in disks.opened:
         cache.close()
 
@@ -460,7 +460,7 @@ async def test_losing_a_disk_moves_only_its_blocks(disks: Disks) -> None:
 
 async def test_a_hanging_disk_costs_one_timeout_and_is_used_again_once_it_recovers(disks: Disks) -> None:
     cache = await disks.open("a")
-    calls = [cache.run("key", lambda _: disks.answers.wait()) for _ in range(40)]
+    calls = [cache.run("key", lambda _: disks.recovered.wait()) for _ in range(40)]
     await until(lambda: not cache.disks[0].health.is_idle)
     for _ in range(TIMEOUT_TICKS):
         assert not any(call.done() for call in calls)
@@ -470,7 +470,7 @@ async def test_a_hanging_disk_costs_one_timeout_and_is_used_again_once_it_recove
         disks.clock.advance(TICK_S)
         await asyncio.sleep(0)
     assert cache.disks_out == 1
-    disks.answers.set()
+    disks.recovered.set()
     await disks.tick_until(lambda: cache.is_in_service)
     assert await cache.run("key", lambda disk: disk.put("v/a", DATA))
 
@@ -512,13 +512,13 @@ async def test_repeated_damage_takes_a_disk_out_of_service(disks: Disks, key: st
 
 
 async def test_a_client_can_start_and_close_while_its_cache_disk_hangs(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CacheDisk, "prepare", lambda _: disks.answers.wait())
+    monkeypatch.setattr(CacheDisk, "prepare", lambda _: disks.recovered.wait())
     monkeypatch.setattr("keelfs.client.blocks.block_cache.TIMEOUT_TICKS", 0.01)
     starting = asyncio.create_task(disks.open("a"))
     await disks.tick_until(starting.done)
     assert starting.result().disks_out == 1
     starting.result().close()
-    assert await unless_it_hangs(disks.answers.wait) is None
+    assert await unless_it_hangs(disks.recovered.wait) is None
 
 
 def test_comma_separated_cache_directories_are_refused_unless_the_path_exists(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def test_every_byte_of_overlapping_fragments_is_found(spans: list[tuple[int, int
     assert by_offset == {offset: offset for start, length in spans for offset in range(start, start + length)}
 
 
-def test_data_already_read_gets_a_third_of_the_memory_with_lru_eviction() -> None:
+def test_data_fetched_on_demand_gets_a_third_of_the_memory_with_lru_eviction() -> None:
     memory = BlockMemory(1200)
     fragments = [add(memory, number, ahead=False) for number in range(4)]
     memory.take(fragments[0], 0, 1)

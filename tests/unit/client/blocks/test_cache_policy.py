@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from keelfs.client.blocks.disk import policy
-from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, Past
+from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, PastReads
 
 BLOCKS = 400
 
@@ -20,7 +20,7 @@ class Simulation:
         self.files: dict[str, BlockUse] = {}
         self.now_ns = 10**18
         self._pace_ns = round(pace_s * SECOND_NS)
-        self._history: dict[str, Past] = {}
+        self._history: dict[str, PastReads] = {}
         self._pool = policy.EvictionPool()
         self._rng = random.Random(0)
 
@@ -33,7 +33,7 @@ class Simulation:
         if (use := self.files.get(name)) is not None:
             self.files[name] = policy.after_read(use, self.now_ns, SECOND_NS) or use
             return True
-        past = Past()
+        past = PastReads()
         if len(self.files) == BLOCKS:
             for sample in filter(None, map(self._look_up, self._rng.sample(list(self.files), 8))):
                 self._pool.offer(sample)
@@ -42,7 +42,7 @@ class Simulation:
                 if demand is OfferReason.READ:
                     self._history[name] = past.after_miss(self.now_ns, SECOND_NS)
                 return False
-            self._history[victim.path] = Past(self.files.pop(victim.path).at_ns)
+            self._history[victim.path] = PastReads(self.files.pop(victim.path).at_ns)
         self.files[name] = BlockUse.of(policy.first_use(demand, past, self.now_ns).mtime_ns)
         return False
 

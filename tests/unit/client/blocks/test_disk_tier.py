@@ -89,7 +89,7 @@ async def test_a_failed_read_of_a_range_counts_as_an_error_and_not_as_damage(dis
     assert await disk.fetches(0, len(CONTENT))
     with (
         mock.patch.object(CacheFile, "read", side_effect=OSError(code, "failed")),
-        mock.patch.object(DiskHealth, "blame") as blame,
+        mock.patch.object(DiskHealth, "record_fault") as blame,
     ):
         assert await disk.fetches(80_000, 100)
     assert [call.args[0] for call in blame.call_args_list] == scores

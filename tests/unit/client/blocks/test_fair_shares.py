@@ -21,7 +21,7 @@ def context_of(user: int) -> Context:
 
 
 async def hold(turns: FairTurns, user: int) -> float:
-    """Hold a turn for a second. Returns when it began."""
+    """Hold a turn for one second, and return the time at which it began."""
     USER.set(user)
     async with turns.turn():
         await LoopClock().sleep(1)
@@ -36,15 +36,15 @@ def start_times(users: list[int]) -> list[float]:
     return simulate(run())
 
 
-def test_a_second_user_begins_at_once_and_then_gets_half_of_the_turns() -> None:
+def test_a_second_user_starts_at_once_and_then_gets_half_of_the_request_slots() -> None:
     assert start_times([1] * 12 + [2] * 5) == [0, 0, 0, 0, 1, 1, 2, 2, 3, 3, 3, 3, 0, 1, 1, 2, 2]
 
 
-def test_many_users_get_a_bounded_number_of_turns_in_rotation() -> None:
+def test_many_users_share_a_bounded_number_of_request_slots_round_robin() -> None:
     assert start_times(list(range(12)) * 2) == [0] * 6 + [1] * 6 + [2] * 6 + [3] * 6
 
 
-def test_cancelled_requests_lose_no_turn() -> None:
+def test_cancelled_requests_leak_no_request_slot() -> None:
     async def run() -> float:
         turns = FairTurns(1)
         async with turns.turn():
@@ -57,7 +57,7 @@ def test_cancelled_requests_lose_no_turn() -> None:
     assert simulate(run()) == 1
 
 
-def test_users_get_equal_bytes_of_a_limit_whatever_the_size_of_their_requests() -> None:
+def test_users_get_equal_bandwidth_whatever_the_size_of_their_requests() -> None:
     async def take(pace: FairPace, user: int, size: int, late_s: float) -> float:
         USER.set(user)
         await LoopClock().sleep(late_s)

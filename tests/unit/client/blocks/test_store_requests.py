@@ -106,10 +106,8 @@ async def test_a_request_that_has_queued_for_longer_than_the_timeout_is_still_re
 async def test_a_failing_request_times_out_even_while_other_requests_succeed() -> None:
     store = Store(timeout_s=30)
     others = asyncio.ensure_future(store.warmed(1000))
-    assert await store.ask((10, UNAVAILABLE)) == (
-        UNAVAILABLE,
-        pytest.approx(31, abs=1.5),
-    )  # a hedged request fails a little later
+    # A hedged request fails a little later.
+    assert await store.ask((10, UNAVAILABLE)) == (UNAVAILABLE, pytest.approx(31, abs=1.5))
     await others
 
 

@@ -1,7 +1,7 @@
 """An operation's cost rises gently when a table of the mount outgrows its bound, and then stays level.
 
-Each scenario lowers a bound to BOUND, creates `count` things, and returns an operation on the thing with a given number.
-The cost is the mount's executed lines and requests. `-s` prints the table.
+Each scenario lowers a bound to BOUND, creates `count` items, and returns an operation on the item with a given number. The cost
+is the number of lines that the mount executes and of requests that it sends. `pytest -s` prints the table.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ async def kernel_inodes(scene: Scene) -> Operation:
     scene.fill()
     attrs = [Attr(scene.meta.attr(await scene.stat(number))) for number in range(scene.count)]
     names = dentries.Dentries(table := nodes.NodeTable(ROOT))
-    table.prune = lambda inodes: names.forgot(len(table.forget([(ino, 1 << 30) for ino in inodes])))
+    table.prune = lambda inodes: names.note_evicted(len(table.forget([(ino, 1 << 30) for ino in inodes])))
 
     def add(number: int) -> None:
         table.add(attrs[number].ino)
@@ -221,9 +221,7 @@ async def leased_listing(scene: Scene) -> Operation:
 
 
 async def cached_blocks(scene: Scene, *, pins: bool = False) -> Operation:
-    """Read through the disk cache, counting a miss as a request. With `pins`, the first blocks are pinned and fill
-    the cache.
-    """
+    """Read through the disk cache, counting a miss as a request. With `pins`, pinned blocks fill the whole cache."""
     scene.lower(policy, _POOL_MAX=BOUND // 4)
     scene.lower(space, _SAMPLES_AT_FIRST=BOUND // 2, _SEARCH_ROUNDS=2)
     disk = CacheDisk(scene.directory(), "id", BOUND * PAGE_BYTES, now_ns=numbers(10**18, 10**6).__next__)
@@ -263,19 +261,19 @@ async def recorded_homes(scene: Scene) -> Operation:
 
 
 async def inherited_batches(scene: Scene) -> Operation:
-    """A successor loads `count` batches once, at its first measured operation; see PER_THING."""
+    """A successor loads `count` batches once, at its first measured operation; see PER_ITEM."""
     scene.lower(slots, _SLAB_BYTES=16 * 136)  # or the free slots would dominate the cost
     changes, order = scene.records(directory := scene.directory()).top.changes, numbers()
     changes.note_session(SavedSession(1, 0, 1, ROOT, 0, b""))
     for seq in range(1, scene.count + 1):
-        changes.made_here(request := pb.Request(mkdir=pb.MkDir()), pb.Response(cookie=1), waits=True)
+        changes.applied_locally(request := pb.Request(mkdir=pb.MkDir()), pb.Response(cookie=1), waits=True)
         changes.join([request])
         changes.submitted(pb.Request(seq=seq, run={}), 0)
     return lambda _: next(order) == scene.count and scene.records(directory)
 
 
 async def vanished_files(scene: Scene) -> Operation:
-    """A successor finds once that `count` open files are gone; see PER_THING."""
+    """A successor discovers, in one operation, that `count` open files are gone; see PER_ITEM."""
     records, order, worker = scene.records().top, numbers(), mock.Mock(inherited=(), meta=scene.meta)
     records.inherited_inodes = set(range(1000, 1000 + scene.count))
     for ino in records.inherited_inodes:
@@ -298,7 +296,7 @@ async def interleaved_volumes(scene: Scene) -> Operation:
 
 
 async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation:
-    """There is a volume for every ten things. Opening one counts as a request."""
+    """There is one volume for every ten items. Opening a volume counts as a request."""
     scene.lower(volumes, OPEN_MAX=BOUND // 10, CHANCE=random.Random(0))
     meta: Any = SimpleNamespace(url=mock.Mock(), connected=True, router=None, sender=SimpleNamespace(error=None))
 
@@ -310,7 +308,7 @@ async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation
     scene.stack.push_async_callback(attached.close)
     junctions = Junctions(attached)
     for number in range(scene.count // 10):
-        junctions.recall(number << 10, str(number))
+        junctions.register_inode(number << 10, str(number))
 
     async def use(number: int) -> None:
         before = list(attached.open)
@@ -349,14 +347,14 @@ SCENARIOS = {
     "junctions: open volumes, shuffled": (attached_volumes, 0.2, 1),
     "junctions: open volumes, in turns": (partial(attached_volumes, in_turns=True), 0.35, 1),
 }
-#: These scenarios handle all things in one operation, so their cost is divided by the count. At the smallest count, a fixed
+#: These scenarios handle all items in one operation, so their cost is divided by the count. At the smallest count, a fixed
 #: overhead dominates.
-PER_THING = (inherited_batches, vanished_files)
+PER_ITEM = (inherited_batches, vanished_files)
 
 
 async def _cost(scene: Scene, operation: Operation) -> tuple[float, float]:
-    async def run(things: list[int]) -> None:
-        for number in things:
+    async def run(items: list[int]) -> None:
+        for number in items:
             await answer(operation(number))
             await scene.fs.cache.settled()
         await answer(scene.meta.settled())
@@ -388,14 +386,14 @@ async def test_the_cost_per_operation_stays_level_when_a_table_exceeds_its_bound
         scene = Scene(count, monkeypatch)
         async with scene.stack:
             work, sent = await _cost(scene, await scenario(scene))
-        scale = OPERATIONS / count if scenario in PER_THING else 1
+        scale = OPERATIONS / count if scenario in PER_ITEM else 1
         costs.append((work * scale, round(sent * scale, 6)))
         await scene.fs.close()
     print(f"\n| {table} |", *[f"{lines:.0f} / {requests:.2f} |" for lines, requests in costs])
     lines, requests = zip(*costs, strict=True)
     assert requests[1] <= near_max
     assert max(requests) <= far_max
-    assert max(lines[1:] if scenario in PER_THING else lines) <= 1.3 * lines[2]
+    assert max(lines[1:] if scenario in PER_ITEM else lines) <= 1.3 * lines[2]
 
 
 @pytest.mark.full

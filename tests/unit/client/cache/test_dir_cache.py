@@ -31,7 +31,7 @@ def attr(ino: int, version: int = 1, size: int = 0, mode: int = stat.S_IFREG | 0
 def test_a_listing_returns_its_entries_in_cookie_order(steps: list[tuple[bool, int]], start: int, limit: int) -> None:
     """Entries are added and removed in any order of cookies, and the list is compacted from time to time."""
     directory = CachedDirectory(1)
-    directory.made()
+    directory.mark_empty()
     truth: dict[int, bytes] = {}
     for add, cookie in steps:
         name = b"%d" % cookie
@@ -63,7 +63,7 @@ def test_entries_beyond_the_cursor_are_not_listed() -> None:
 
 def test_removed_entries_free_their_memory() -> None:
     directory = CachedDirectory(1)
-    directory.made()
+    directory.mark_empty()
     for cookie in range(3, 10_003):
         directory.set(item(b"%d" % cookie, cookie))
     for cookie in range(3, 9_903):
@@ -72,9 +72,9 @@ def test_removed_entries_free_their_memory() -> None:
     assert len(directory._items) <= 201
 
 
-def test_a_listing_resolves_only_the_doubts_from_before_it_started() -> None:
+def test_a_listing_revalidates_only_the_names_invalidated_before_it_started() -> None:
     directory = CachedDirectory(1)
-    directory.made()
+    directory.mark_empty()
     directory.doubt_name(b"before")
     assert not directory.exact
     directory.relist()
@@ -148,7 +148,7 @@ def test_cached_attributes_are_never_replaced_by_stale_ones() -> None:
     assert cache.get(7) == attr(7, 7)
 
 
-def test_overflowing_the_marks_treats_all_earlier_requests_as_overtaken() -> None:
+def test_too_many_invalidation_marks_make_all_earlier_replies_stale() -> None:
     marks: Overtakes[int] = Overtakes()
     before = marks.tick
     marks.mark(1)

@@ -114,7 +114,7 @@ async def test_a_small_file_in_memory_needs_no_reader_until_it_changes(both: Sce
     fs.cache.pages.drop(ino)
     fh = (await fs.io.open(ino, os.O_RDONLY, USER)).fh
     assert b"".join(await answer(fs.io.read(ino, fh, 0, 8192))) == contents(8)
-    assert fs.cache.files[ino].used is None
+    assert fs.cache.files[ino].loaded_data is None
     assert b"".join(await answer(fs.io.read(ino, fh, 0, 10))) == contents(8)[:10]
     other = await both.one.ino("d/5")
     fs.cache.pages.drop(other)

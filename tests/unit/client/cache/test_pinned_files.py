@@ -50,19 +50,19 @@ async def test_rereading_pinned_files_sends_no_request(fs: FileSystem, meta: Loc
     assert meta.reads == before
 
 
-@pytest.mark.parametrize("how", ["own", "foreign", "missed"])
-async def test_changes_to_pinned_files_are_visible(fs: FileSystem, meta: LocalMeta, how: str) -> None:
+@pytest.mark.parametrize("origin", ["own", "foreign", "missed"])
+async def test_changes_to_pinned_files_are_visible(fs: FileSystem, meta: LocalMeta, origin: str) -> None:
     inodes = await epoch(fs)
-    if how == "own":
+    if origin == "own":
         await fs.attributes.setattr(inodes[0], AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, OWNER)
         await fs.names.rename(ROOT, b"1", ROOT, b"2", 0, OWNER)
         await fs.names.rename(ROOT, b"3", ROOT, b"4", RENAME_EXCHANGE, OWNER)
     else:
-        is_notified = how == "foreign"
-        meta.foreign(setattr=pb.SetAttr(ino=inodes[0], valid=1, mode=0o600), told=is_notified)
-        meta.foreign(rename=pb.Rename(parent=ROOT, name=b"1", parent2=ROOT, name2=b"2"), told=is_notified)
+        is_notified = origin == "foreign"
+        meta.foreign(setattr=pb.SetAttr(ino=inodes[0], valid=1, mode=0o600), notify=is_notified)
+        meta.foreign(rename=pb.Rename(parent=ROOT, name=b"1", parent2=ROOT, name2=b"2"), notify=is_notified)
         meta.foreign(
-            rename=pb.Rename(parent=ROOT, name=b"3", parent2=ROOT, name2=b"4", flags=RENAME_EXCHANGE), told=is_notified
+            rename=pb.Rename(parent=ROOT, name=b"3", parent2=ROOT, name2=b"4", flags=RENAME_EXCHANGE), notify=is_notified
         )
         if not is_notified:
             meta.reset("lost")
@@ -74,7 +74,7 @@ async def test_changes_to_pinned_files_are_visible(fs: FileSystem, meta: LocalMe
 
 
 async def test_pinned_names_are_dropped_when_another_mount_leases_the_directory(fs: FileSystem, meta: LocalMeta) -> None:
-    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), told=False)
+    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), notify=False)
     fs.cache.forget(pb.WatchEnded(ino=ROOT, entries=True))
     assert await lookup(fs, ROOT, b"0") is None
 

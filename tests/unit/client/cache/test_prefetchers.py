@@ -188,7 +188,7 @@ async def test_a_rank_that_skips_files_leaves_credit_for_other_directories(tmp_p
 
 
 @pytest.mark.parametrize("change", ["remove", "doubt"])
-async def test_a_removed_or_doubted_name_is_no_longer_marked_as_prefetched(change: str, tmp_path: Path) -> None:
+async def test_a_removed_or_invalidated_name_is_no_longer_marked_as_prefetched(change: str, tmp_path: Path) -> None:
     async with (site := Site(tmp_path, True)).mounted() as fs:
         await site.use(fs, range(5))
         assert b"9" in fs.cache.dirs.at(ROOT).prefetched

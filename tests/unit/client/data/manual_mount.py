@@ -13,8 +13,9 @@ from tests.unit.client.local_slices import INO, LocalSlices
 
 
 class ManualMount:
-    """A mount's data path, which must be created inside a running loop. Pass another mount's `store` and `service` to share
-    them.
+    """A mount's data path, which must be created inside a running loop.
+
+    Pass another mount's `store` and `service` to share them.
     """
 
     def __init__(self, settings: DataSettings, store: MemoryStore | None = None, service: LocalSlices | None = None) -> None:

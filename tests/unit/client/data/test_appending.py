@@ -32,7 +32,7 @@ class Mounts(ManualMount):
 
     async def append(self, file: StoredFile, data: bytes) -> None:
         """Append `data` as a handle with O_APPEND does."""
-        if file.mixes(file.append_at, len(data), True):
+        if file.needs_flush_before(file.append_at, len(data), True):
             await self.do(file.flush())
         waiting = file.write(file.append_at, memoryview(data), False, append=True)
         if waiting is not None:
@@ -99,7 +99,7 @@ async def test_ordinary_writes_mixed_with_appends_keep_their_offsets() -> None:
     mounts.a.write(2, memoryview(b"xx"), False)
     await mounts.append(mounts.b, b"b")
     await mounts.do(mounts.b.flush())
-    assert mounts.a.mixes(9, 5, False)
+    assert mounts.a.needs_flush_before(9, 5, False)
     await mounts.do(mounts.a.flush())
     assert await mounts.content() == b"01xx456789bend"
 

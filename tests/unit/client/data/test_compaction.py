@@ -40,7 +40,7 @@ def test_adjacent_extents_are_merged_and_holes_are_kept() -> None:
     assert chunk_plan == ([Range(0, 20), Range(30, 10)], extents, 3, 0, False)
 
 
-def test_one_whole_slice_is_left_alone() -> None:
+def test_a_chunk_with_one_whole_slice_is_not_compacted() -> None:
     assert plan(row((0, 10, 1, 10)), BLOCK, ON_REQUEST) is None
     assert plan(row((0, 10, 1, 10), (20, 5, ZEROS, 0)), BLOCK, ON_REQUEST) is None
     assert plan([], BLOCK, ON_REQUEST) is None

@@ -206,7 +206,7 @@ async def test_slices_of_another_volume_or_of_impossible_size_are_not_deleted(be
     assert set(bench.queue.waiting) == {1, 2}
 
 
-async def test_a_slice_without_objects_is_just_reported(bench: Bench) -> None:
+async def test_an_empty_slice_is_reported_as_deleted_without_a_store_request(bench: Bench) -> None:
     bench.queue.add(1, 0)
     bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)

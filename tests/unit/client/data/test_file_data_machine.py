@@ -97,10 +97,10 @@ class FileMachine(RuleBasedStateMachine):
 
     def _has_appended(self) -> bool:
         """Whether there is uncommitted appended data, which must be committed before another write may overlap it."""
-        return self.file.mixes(0, len(self.content), append=False)
+        return self.file.needs_flush_before(0, len(self.content), append=False)
 
     def _write(self, offset: int, data: bytes, *, append: bool = False) -> None:
-        if self.file.mixes(offset, len(data), append):
+        if self.file.needs_flush_before(offset, len(data), append):
             self._settle()
             self._flush()
 
@@ -333,8 +333,9 @@ class FileMachine(RuleBasedStateMachine):
 
     @rule()
     def another_client_overwrites(self) -> None:
-        """Overwrite from another client, and delete the replaced objects. The change must show after a refresh
-        (close-to-open).
+        """Overwrite from another client, and delete the replaced objects.
+
+        The change must be visible after a refresh (close-to-open consistency).
         """
         self._settle()
         self._flush()

@@ -19,12 +19,14 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "write", "flush", "cut"]), RANGES), max_size=12), RANGES)
 @settings(deadline=None, max_examples=60)
-def test_growth_counts_only_the_bytes_that_were_holes(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
+def test_growth_counts_only_the_bytes_that_were_holes(
+    steps: list[tuple[str, tuple[int, int]]], final_range: tuple[int, int]
+) -> None:
     async def run() -> None:
         world = World()
         file = world.open()
         covered: set[int] = set()
-        for step, (first, count) in [*steps, ("look", asked)]:
+        for step, (first, count) in [*steps, ("look", final_range)]:
             offset, length = START + first * STEP, count * STEP
             growth = file.growth(offset, length)
             if growth is None:

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from keelfs.client.data.dirty_extent import DirtyExtent, KeptWrites, Pack
+from keelfs.client.data.dirty_extent import DirtyExtent, Pack, UncopiedWrites
 from tests.kit.budget import Budget
 
 BLOCK = 1 << 20
@@ -19,13 +19,13 @@ def extent_of(data: memoryview) -> DirtyExtent:
     return extent
 
 
-def test_only_immutable_buffers_are_kept_and_only_if_they_waste_little() -> None:
-    assert type(extent_of(memoryview(DATA)).blocks[0]) is KeptWrites
+def test_a_write_is_not_copied_if_its_buffer_is_immutable_and_not_oversized() -> None:
+    assert type(extent_of(memoryview(DATA)).blocks[0]) is UncopiedWrites
     assert type(extent_of(memoryview(bytearray(DATA)).toreadonly()).blocks[0]) is memoryview
     assert type(extent_of(memoryview(8 * DATA)[: len(DATA)]).blocks[0]) is memoryview
 
 
-def test_kept_writes_can_be_packed() -> None:
+def test_uncopied_writes_can_be_packed() -> None:
     assert Pack([extent_of(memoryview(DATA)), extent_of(memoryview(b"end"))]).blocks == [DATA + b"end"]
 
 

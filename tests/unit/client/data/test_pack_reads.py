@@ -1,4 +1,4 @@
-"""Which readers of small files get whole packs."""
+"""When readers of small files fetch a whole pack instead of a range."""
 
 from __future__ import annotations
 

@@ -233,7 +233,7 @@ async def test_a_stale_open_reply_does_not_prime_the_chunk_map(world: World) -> 
     assert await _read(file, 0, 3) == b"new"
 
 
-async def test_a_map_asked_for_before_a_commit_is_not_used_after_it(world: World) -> None:
+async def test_a_chunk_map_requested_before_a_commit_is_not_used_after_it(world: World) -> None:
     """The reply has the map from before the commit, which must not hide the mount's own new data."""
     await world.fill(b"a" * 5000)
     file = world.file()

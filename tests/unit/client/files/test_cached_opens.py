@@ -48,7 +48,7 @@ async def cached_open(both: Scene, flags: int = os.O_RDONLY) -> tuple[int, int]:
     return ino, opened.fh
 
 
-async def test_a_mount_needs_no_lease_only_with_a_kernel_and_nothing_open(both: Scene) -> None:
+async def test_a_mount_needs_its_lease_unless_it_has_a_kernel_and_nothing_open_or_leased(both: Scene) -> None:
     fs, needs_lease = both.one.fs, both.one.meta.events.needs_lease
     assert any(needs_lease.ask())
     fs.attach_kernel(mock.Mock(**{"settled.return_value": None}))
@@ -138,12 +138,12 @@ async def test_a_write_invalidates_the_cached_chunk_map(both: Scene, writer: str
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("remover", "how"), [("one", "unlink"), ("one", "rename"), ("two", "rename")])
-async def test_a_cached_open_survives_unlink_and_rename(both: Scene, remover: str, how: str) -> None:
+@pytest.mark.parametrize(("remover", "operation"), [("one", "unlink"), ("one", "rename"), ("two", "rename")])
+async def test_a_cached_open_survives_unlink_and_rename(both: Scene, remover: str, operation: str) -> None:
     await both.two.write("g", NEW)
     ino, fh = await cached_open(both)
     mount = getattr(both, remover)
-    await (mount.unlink("f") if how == "unlink" else mount.rename("g", "f"))
+    await (mount.unlink("f") if operation == "unlink" else mount.rename("g", "f"))
     await assert_survives(both, ino, fh)
 
 
@@ -172,8 +172,8 @@ async def test_a_cached_open_keeps_other_mounts_from_leasing_the_file(both: Scen
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("how", ["unlink", "rename"])
-async def test_opens_go_to_the_server_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
+@pytest.mark.parametrize("operation", ["unlink", "rename"])
+async def test_opens_go_to_the_server_while_the_mount_itself_removes_a_name(both: Scene, operation: str) -> None:
     """The leader sends no invalidation to the mount that makes a change, so it would reap the file despite a cached open."""
     await both.two.write("g", NEW)
     ino, fs, change = await both.one.ino("f"), both.one.fs, both.one.meta.change
@@ -186,7 +186,7 @@ async def test_opens_go_to_the_server_while_the_mount_itself_removes_a_name(both
         return response
 
     with mock.patch.object(both.one.meta, "change", lambda request: asyncio.ensure_future(answer_late(request))):
-        removing = asyncio.create_task(both.one.unlink("f") if how == "unlink" else both.one.rename("g", "f"))
+        removing = asyncio.create_task(both.one.unlink("f") if operation == "unlink" else both.one.rename("g", "f"))
         await applied.wait()
     try:
         with pytest.raises(FsError) as refused:

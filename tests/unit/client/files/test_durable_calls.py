@@ -38,7 +38,7 @@ async def mounted(home: Path, router: type[Router] | None, *, sync: bool = False
     (home / "objects").mkdir()
     async with serving(home / "data") as harness:
         assert harness.server.leader_state is not None
-        await harness.server.leader_state.limit_survey.look()  # leases are granted from now on
+        await harness.server.leader_state.limit_survey.run_once()  # leases are granted from now on
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test", router=router)
         store = open_store(f"file://{home}/objects")
         data = StoreDataPath(store, MetaSliceService(meta), DataSettings(volume="vol"))

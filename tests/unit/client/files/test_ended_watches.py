@@ -25,7 +25,7 @@ from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, names, read, walk
 from tests.kit.client.local_mount import USER, Kernel
 from tests.kit.waiting import until
-from tests.unit.client.lease_scene import Mount, Scene, change_and_look, scene
+from tests.unit.client.lease_scene import Mount, Scene, change_and_check, scene
 
 FILES = [f"f{number}" for number in range(12)]
 
@@ -63,7 +63,7 @@ async def open_all_files(mount: Mount) -> list[bool]:
     return keep_cache_flags
 
 
-async def test_a_new_file_costs_a_reader_of_its_directory_no_request(both: Scene) -> None:
+async def test_a_remote_create_does_not_invalidate_the_rest_of_a_cached_directory(both: Scene) -> None:
     await open_all_files(both.one)
     await both.two.write("new.tmp", b"new")
     await both.two.rename("new.tmp", "new")
@@ -74,9 +74,7 @@ async def test_a_new_file_costs_a_reader_of_its_directory_no_request(both: Scene
 
 
 async def test_the_kernel_learns_of_contention_without_a_watch_on_the_changed_name(both: Scene) -> None:
-    """Otherwise the kernel keeps caching that directory's names, and invalidating any of them may close the
-    directory's gate.
-    """
+    """Otherwise the kernel keeps caching the directory's names, and invalidating any of them may close its gate."""
     await both.one.mkdir("own")
     both.one.meta.router.held.return_all()
     await both.two.mkdir("shared")
@@ -253,7 +251,7 @@ async def test_mounts_with_hardly_any_watches_stay_coherent(tmp_path: Path, budg
             for path in ("a", "a/b", "c"):
                 await mounts.one.mkdir(path)
             await asyncio.gather(
-                *(change_and_look(mounts, random.Random(seed * 3 + worker), worker, 40) for worker in range(3))
+                *(change_and_check(mounts, random.Random(seed * 3 + worker), worker, 40) for worker in range(3))
             )
 
 

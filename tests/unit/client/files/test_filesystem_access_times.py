@@ -41,7 +41,7 @@ async def reads_reported_on_close(fs: FileSystem, meta: LocalMeta) -> int:
 
 
 def reported_reads(meta: LocalMeta) -> int:
-    return sum(len(request.inodes) for request in meta.asked("note_reads"))
+    return sum(len(request.inodes) for request in meta.requests_for("note_reads"))
 
 
 def set_times(meta: LocalMeta, atime_ns: int, mtime_ns: int, ctime_ns: int) -> int:
@@ -127,7 +127,7 @@ async def test_a_full_batch_of_access_times_is_sent_immediately(fs: FileSystem, 
 # --- cached opens
 
 
-async def test_only_a_read_only_reopen_of_an_unchanged_file_skips_the_server(meta: LocalMeta) -> None:
+async def test_reopening_an_unchanged_file_for_reading_does_not_wait_for_the_server(meta: LocalMeta) -> None:
     meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
@@ -193,7 +193,7 @@ async def test_a_cached_open_of_a_deleted_file_becomes_stale(meta: LocalMeta) ->
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
     await answer(fs.attributes.getattr(ROOT, None))  # this request also carries the release
-    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"f"), told=False)
+    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"f"), notify=False)
     opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     await fs.cache.settled()
     assert fs.cache.files[ino].stale

@@ -63,7 +63,7 @@ async def test_acls_disabled_after_mounting_read_as_absent(meta: LocalMeta) -> N
 async def test_setting_an_acl_clears_setgid_if_the_kernel_requests_it(meta: LocalMeta, kill: bool) -> None:
     fs, ino = mount(meta, acl=True), meta.path(b"f").ino
     await fs.attributes.setxattr(ino, ACCESS, ACL, 0, USER, kill)
-    assert meta.asked("setxattr")[-1].checked.clears_setgid == kill
+    assert meta.requests_for("setxattr")[-1].checked.clears_setgid == kill
 
 
 async def test_the_server_checks_the_acl_when_create_finds_an_existing_file(
@@ -76,7 +76,7 @@ async def test_the_server_checks_the_acl_when_create_finds_an_existing_file(
     attr, opened = await fs.io.create(ROOT, b"f", 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
     assert attr.ino == ino
     fs.locks.release(ino, opened.fh)
-    (request,) = meta.asked("access")
+    (request,) = meta.requests_for("access")
     assert (request.ino, request.mask) == (ino, 6)
     assert request.cred == pb.Cred(uid=USER.uid, gid=USER.gid, groups=[20, 30])
     meta.foreign(setxattr=pb.SetXattr(ino=ino, name=ACCESS, value=to_bytes("u::---,u:1000:---,g::---,m::rwx,o::---")))

@@ -29,9 +29,9 @@ async def start_request(meta: LocalMeta, awaitable) -> asyncio.Task:
     return task
 
 
-def chmod(meta: LocalMeta, ino: int, mode: int, *, told: bool = True) -> None:
+def chmod(meta: LocalMeta, ino: int, mode: int, *, notify: bool = True) -> None:
     """Change the mode as another mount would."""
-    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=mode), told=told)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=mode), notify=notify)
 
 
 async def test_a_remote_change_is_visible_and_invalidates_the_kernel_cache(fs: FileSystem, meta: LocalMeta) -> None:
@@ -100,7 +100,7 @@ async def test_a_name_is_looked_up_again_after_opening_its_deleted_inode_fails(f
     """Another mount has replaced the file, and the notification has not arrived yet."""
     old = await make(fs, ROOT, b"a")
     assert (await lookup(fs, ROOT, b"a")).ino == old
-    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"a"), told=False)
+    meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"a"), notify=False)
     meta.populate(ROOT, [b"a"])
     with pytest.raises(FsError):
         await answer(fs.io.open(old, os.O_RDONLY, USER))
@@ -173,7 +173,7 @@ async def test_a_reset_drops_all_cached_metadata(fs: FileSystem, meta: LocalMeta
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"a")
     attr, opened = await fs.io.create(top, b"open", 0o644, 0, os.O_RDWR, USER)
-    chmod(meta, ino, 0o755, told=False)
+    chmod(meta, ino, 0o755, notify=False)
     meta.populate(top, [b"new"])
     meta.reset("lost")
     assert (await answer(fs.attributes.getattr(ino, None))).fields.mode == meta.inode(ino).mode
@@ -188,7 +188,7 @@ async def test_replies_in_flight_during_a_reset_are_not_cached(fs: FileSystem, m
     meta.holding = True
     old = await start_request(meta, fs.attributes.getattr(ino, None))
     page = await start_request(meta, fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 0, plus=True))
-    chmod(meta, ino, 0o755, told=False)
+    chmod(meta, ino, 0o755, notify=False)
     meta.populate(ROOT, [b"quiet"])
     meta.holding = False
     meta.reset("lost")
@@ -252,8 +252,8 @@ async def test_a_mount_that_may_not_cache_always_asks_the_server(fs: FileSystem,
     assert "has lost the right to cache" in str(logs)
     ino = await make(fs, ROOT, b"a")
     assert await lookup(fs, ROOT, b"b") is None
-    chmod(meta, ino, 0o600, told=False)
-    meta.foreign(create=pb.Create(parent=ROOT, name=b"b", mode=0o600), told=False)
+    chmod(meta, ino, 0o600, notify=False)
+    meta.foreign(create=pb.Create(parent=ROOT, name=b"b", mode=0o600), notify=False)
     assert (await answer(fs.attributes.getattr(ino, None))).fields.mode & 0o777 == 0o600
     assert await lookup(fs, ROOT, b"b") is not None
     assert not kernel.may_cache

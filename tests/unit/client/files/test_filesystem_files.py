@@ -59,7 +59,7 @@ async def test_open_sees_a_remote_write_before_its_notification_arrives(fs: File
     """Close-to-open must not depend on how fast a notification travels."""
     ino, fh = await create(fs)
     second = await answer(fs.io.open(ino, os.O_RDONLY, USER))
-    meta.foreign_write(ino, b"theirs", told=False)
+    meta.foreign_write(ino, b"theirs", notify=False)
     third = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert not third.keep_cache
     for handle in (fh, second.fh, third.fh):
@@ -291,7 +291,7 @@ async def test_o_sync_waits_for_the_servers_in_a_leased_directory() -> None:
     writing = asyncio.ensure_future(write(fs, attr.ino, opened.fh, 0, b"hello"))
     for _ in range(20):
         await asyncio.sleep(0)
-    assert [len(run.steps) for run in meta.asked("run")] == [1]
+    assert [len(run.steps) for run in meta.requests_for("run")] == [1]
     assert not writing.done()
     meta.deliver()
     assert await writing == 5
@@ -543,4 +543,4 @@ async def test_closing_the_file_system_stores_everything(fs: FileSystem, meta: L
 
 async def test_statfs_of_a_deleted_inode_falls_back_to_the_mount_root(fs: FileSystem, meta: LocalMeta) -> None:
     assert (await answer(fs.attributes.statfs(99, USER))).blocks
-    assert [request.ino for request in meta.asked("statfs")] == [99, ROOT]
+    assert [request.ino for request in meta.requests_for("statfs")] == [99, ROOT]

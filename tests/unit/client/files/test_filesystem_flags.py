@@ -67,7 +67,10 @@ async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: L
 
 
 async def test_a_refused_truncation_keeps_buffered_writes(fs: FileSystem, meta: LocalMeta) -> None:
-    """The client normally discards data beyond the new size before the request, as only flags make the server refuse it."""
+    """The client normally discards buffered data beyond the new size before it sends the truncation.
+
+    It must not do so here: inode flags are the only reason for which the server refuses a truncation.
+    """
     ino, fh = await create_file(fs, os.O_WRONLY | os.O_APPEND)
     await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
     assert await answer(fs.io.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
@@ -92,7 +95,7 @@ async def test_a_refused_truncation_keeps_buffered_writes(fs: FileSystem, meta: 
 async def test_create_of_an_existing_file_respects_its_inode_flags(
     fs: FileSystem, meta: LocalMeta, flags: int, open_flags: int, code: int
 ) -> None:
-    """The kernel believed the name to be free and sends no open."""
+    """The kernel believed that the name did not exist, so it sends only a CREATE and no OPEN."""
     meta.populate(ROOT, [b"f"])
     meta.foreign(set_flags=pb.SetFlags(ino=meta.path(b"f").ino, flags=flags))
     creating = fs.io.create(ROOT, b"f", 0o644, 0, open_flags | os.O_CREAT, SUPERUSER)
@@ -108,7 +111,7 @@ async def test_open_sends_the_access_mode_and_o_append_to_the_server(fs: FileSys
     ino = meta.path(b"f").ino
     for flags in (os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_SYNC | os.O_NONBLOCK):
         await answer(fs.io.open(ino, flags, USER))
-    assert [request.flags for request in meta.asked("open")] == [os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR]
+    assert [request.flags for request in meta.requests_for("open")] == [os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR]
 
 
 def test_a_file_without_flags_may_be_opened_for_truncation() -> None:

@@ -49,18 +49,18 @@ class Mount:
     def unlocked(self) -> list[tuple[int, int, int, int]]:
         return [
             (request.owner, request.kind, request.first, request.last)
-            for request in self.meta.asked("set_lock")
+            for request in self.meta.requests_for("set_lock")
             if request.type == F_UNLCK
         ]
 
-    def set_remote_lock(self, type: int, *, told: bool = True) -> None:
+    def set_remote_lock(self, type: int, *, notify: bool = True) -> None:
         """Acquire or release the lock as another mount."""
         lock = pb.SetLock(ino=self.ino, owner=1, type=type, last=LAST)
-        self.meta.foreign(set_lock=lock, told=told)
+        self.meta.foreign(set_lock=lock, notify=notify)
 
     async def start_waiter(self, fh: int, lock: LockRange = WRITE) -> asyncio.Task[None]:
         """Start a lock request that blocks. If this mount has not locked anything yet, another mount takes the lock first."""
-        if not self.meta.asked("set_lock"):
+        if not self.meta.requests_for("set_lock"):
             self.set_remote_lock(F_WRLCK)
         task = asyncio.ensure_future(self.set(fh, lock, wait=True))
         for _ in range(5):
@@ -125,7 +125,7 @@ async def test_writes_are_committed_before_a_lock_is_released(mount: Mount, rele
     else:
         await mount.set(fh, UNLOCK if release_by == "unlock" else WRITE._replace(type=0))
     assert [request.WhichOneof("op") for request in mount.meta.sent[1:]] == ["set_lock", "commit_slices", "set_lock"]
-    assert mount.meta.asked("set_lock")[-1].type == (0 if release_by == "downgrade" else F_UNLCK)
+    assert mount.meta.requests_for("set_lock")[-1].type == (0 if release_by == "downgrade" else F_UNLCK)
 
 
 async def test_a_lock_is_released_even_if_the_commit_fails(mount: Mount) -> None:
@@ -141,7 +141,7 @@ async def test_a_lock_is_released_even_if_the_commit_fails(mount: Mount) -> None
 async def test_acquiring_a_lock_makes_earlier_remote_writes_visible(mount: Mount) -> None:
     """This needs no notification, because the reply that grants the lock carries the file's attributes."""
     fh = await mount.open()
-    mount.meta.foreign_write(mount.ino, b"theirs", told=False)
+    mount.meta.foreign_write(mount.ino, b"theirs", notify=False)
     await mount.set(fh, WRITE)
     assert (mount.ino, True) in mount.kernel.inodes
     assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
@@ -153,7 +153,7 @@ async def test_acquiring_a_lock_makes_earlier_remote_writes_visible(mount: Mount
 async def test_a_lock_waiter_sees_remote_writes_after_the_grant(mount: Mount) -> None:
     fh = await mount.open()
     task = await mount.start_waiter(fh)
-    mount.meta.foreign_write(mount.ino, b"theirs", told=False)
+    mount.meta.foreign_write(mount.ino, b"theirs", notify=False)
     mount.set_remote_lock(F_UNLCK)
     await task
     assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
@@ -179,7 +179,7 @@ async def test_a_lock_grant_missed_while_disconnected_is_found_on_reconnect(moun
     task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
     for _ in range(5):
         await asyncio.sleep(0)
-    mount.set_remote_lock(F_UNLCK, told=False)
+    mount.set_remote_lock(F_UNLCK, notify=False)
     mount.meta.reset("reconnected")
     mount.meta.holding = False
     mount.meta.deliver()
@@ -209,7 +209,7 @@ async def test_an_interrupted_lock_request_is_cancelled(mount: Mount) -> None:
 async def test_an_interrupt_after_the_grant_keeps_the_lock(mount: Mount) -> None:
     fh = await mount.open()
     task = await mount.start_waiter(fh)
-    mount.set_remote_lock(F_UNLCK, told=False)
+    mount.set_remote_lock(F_UNLCK, notify=False)
     task.cancel()
     await task
     await mount.flush(fh)
@@ -280,7 +280,7 @@ async def test_a_lock_granted_after_close_is_released(mount: Mount) -> None:
     assert len(mount.unlocked()) == 1
 
 
-async def test_a_lock_does_not_wait_for_an_invalidation_that_another_volume_holds_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lock_does_not_wait_for_invalidations_of_another_volume(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: while one Raft group was down, every lock in the mount's other volumes waited for it."""
     mount, loop = Mount(), asyncio.get_running_loop()
     other = mount.meta.path(b"g").ino

@@ -181,9 +181,9 @@ async def test_a_strong_mount_bypasses_its_caches(meta: LocalMeta) -> None:
     fs = mount(meta, strong=True)
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"f")
-    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600), told=False)  # and nobody is told
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600), notify=False)
     assert (await lookup(fs, top, b"f")).fields.mode & 0o777 == 0o600
-    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640), told=False)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640), notify=False)
     assert (await answer(fs.attributes.getattr(ino, None))).fields.mode & 0o777 == 0o640
     meta.populate(top, [b"new"])
     opened = fs.listings.opendir(top, USER)
@@ -193,9 +193,9 @@ async def test_a_strong_mount_bypasses_its_caches(meta: LocalMeta) -> None:
 async def test_a_strong_mount_does_not_cache_xattr_names_or_flags(meta: LocalMeta) -> None:
     fs = mount(meta, strong=True)
     ino = await make(fs, ROOT, b"f")
-    meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.a", value=b"1"), told=False)
+    meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.a", value=b"1"), notify=False)
     assert await answer(fs.attributes.listxattr(ino, USER)) == b"user.a\0"
-    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=APPEND_FL), told=False)
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=APPEND_FL), notify=False)
     assert await answer(fs.attributes.getflags(ino)) == APPEND_FL
 
 

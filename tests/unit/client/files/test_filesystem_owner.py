@@ -52,11 +52,11 @@ async def fs(meta: LocalMeta) -> FileSystem:
     return fs
 
 
-def set_owner_and_mode(meta: LocalMeta, uid: int, gid: int, mode: int, *, told: bool = True) -> None:
+def set_owner_and_mode(meta: LocalMeta, uid: int, gid: int, mode: int, *, notify: bool = True) -> None:
     """Change the owner, group and mode of the file `f` as another mount would."""
     ino = meta.path(b"f").ino
-    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_UID | FATTR_GID, uid=uid, gid=gid), told=told)
-    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=mode), told=told)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_UID | FATTR_GID, uid=uid, gid=gid), notify=notify)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=mode), notify=notify)
 
 
 def change(fs: FileSystem, meta: LocalMeta, valid: int, mode: int = 0, uid: int = ME, gid: int = MY_GROUP) -> Awaitable[object]:
@@ -74,7 +74,7 @@ async def test_setattr_in_a_user_namespace_fails_after_an_unseen_remote_chown(
     fs: FileSystem, meta: LocalMeta, status: dict[str, str], monkeypatch: pytest.MonkeyPatch, valid: int
 ) -> None:
     enter_namespace(monkeypatch, status, {ME, ME + 1}, {ME, MY_GROUP})
-    set_owner_and_mode(meta, OTHER, OTHER, 0o700, told=False)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o700, notify=False)
     before = meta.path(b"f")
     assert await refusal(change(fs, meta, valid, 0o6777, uid=ME + 1)) == errno.EPERM
     assert meta.path(b"f") == before
@@ -84,14 +84,14 @@ async def test_setattr_in_a_user_namespace_fails_after_an_unseen_remote_chown(
 async def test_an_acl_change_fails_after_an_unseen_remote_chown(fs: FileSystem, meta: LocalMeta, removes: bool) -> None:
     ino, calls = meta.path(b"f").ino, fs.attributes
     await calls.setxattr(ino, acl.ACCESS, OPEN_ACL, 0, CALLER)
-    set_owner_and_mode(meta, OTHER, OTHER, 0o700, told=False)
+    set_owner_and_mode(meta, OTHER, OTHER, 0o700, notify=False)
     call = calls.removexattr(ino, acl.ACCESS, CALLER) if removes else calls.setxattr(ino, acl.ACCESS, OPEN_ACL, 0, CALLER)
     assert await refusal(call) == errno.EPERM
 
 
 @pytest.mark.parametrize(("gid", "mode"), [(OTHER, 0o755), (MY_GROUP, 0o2755)])
 async def test_a_chmod_that_races_with_a_chgrp_is_checked_again(fs: FileSystem, meta: LocalMeta, gid: int, mode: int) -> None:
-    set_owner_and_mode(meta, ME, gid, 0o700, told=False)
+    set_owner_and_mode(meta, ME, gid, 0o700, notify=False)
     await change(fs, meta, FATTR_MODE, 0o2755)
     assert meta.path(b"f").mode & 0o7777 == mode
 

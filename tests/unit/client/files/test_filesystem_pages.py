@@ -16,7 +16,7 @@ from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, Kernel, data_path
 
 
-async def test_pages_are_dropped_again_after_a_read_that_a_reconnect_has_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_are_dropped_again_after_a_read_that_races_with_a_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the mount assumed that the pages were already dropped, so reads returned stale data after the next outage."""
     meta, kernel = LocalMeta(), Kernel()
     meta.populate(ROOT, [b"f"])
@@ -38,8 +38,8 @@ async def test_pages_are_dropped_again_after_a_read_that_a_reconnect_has_overtak
     assert (ino, True) in kernel.inodes
 
 
-async def test_a_second_open_keeps_no_pages_that_the_first_has_yet_to_drop() -> None:
-    """The kernel drops them in the first caller's thread, which may run later than the second."""
+async def test_a_second_open_also_drops_the_pages_until_the_first_open_has_finished() -> None:
+    """The kernel drops the pages in the first caller's thread, which may run later than the second caller's."""
     meta = LocalMeta()
     meta.populate(ROOT, [b"f"])
     fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino

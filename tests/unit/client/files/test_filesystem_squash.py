@@ -35,7 +35,7 @@ def chmod(meta: LocalMeta, ino: int, mode: int) -> None:
 
 def last_credentials(meta: LocalMeta, op: str) -> tuple[int, int, bool]:
     """Return the uid and gid of the last request of kind `op`, and whether the service must check their permissions."""
-    cred = meta.asked(op)[-1].cred
+    cred = meta.requests_for(op)[-1].cred
     return cred.uid, cred.gid, not cred.skip_checks
 
 
@@ -111,7 +111,7 @@ async def test_squashed_writes_to_an_open_file_skip_checks_but_clear_setuid(meta
     assert last_credentials(meta, "open")[2]
     chmod(meta, ino, 0o644)
     await fs.attributes.setattr(ino, AttrChanges(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
-    assert meta.asked("setattr")[-1].valid == FATTR_SIZE | FATTR_KILL
+    assert meta.requests_for("setattr")[-1].valid == FATTR_SIZE | FATTR_KILL
     chmod(meta, ino, 0o4644)
     await answer(fs.io.write(ino, opened.fh, 0, memoryview(b"x"), False))
     await answer(fs.locks.flush(ino, opened.fh, 0))

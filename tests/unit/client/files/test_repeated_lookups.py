@@ -16,11 +16,11 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
 
 
-async def test_a_slow_second_attempt_opens_a_file_that_is_replaced_again(tmp_path, monkeypatch) -> None:
+async def test_a_slow_estale_retry_can_open_a_file_that_is_unlinked_meanwhile(tmp_path, monkeypatch) -> None:
     async with scene(tmp_path) as both:
         fs, lookups = both.one.fs, both.one.fs.cache.repeated_lookups
         await both.two.write("f")
-        fs.looks_again(USER.pid)
+        fs.expect_repeated_lookups(USER.pid)
         monkeypatch.setattr(repeated_lookups, "time", SimpleNamespace(monotonic=lambda: float("inf")))
         monkeypatch.setattr(repeated_lookups, "HOLD_S", 3600)
         ino = await both.one.ino("f")
@@ -34,7 +34,7 @@ async def test_a_slow_second_attempt_opens_a_file_that_is_replaced_again(tmp_pat
 async def test_a_repeated_lookup_keeps_its_inode_open_during_a_slow_permission_check(monkeypatch: pytest.MonkeyPatch) -> None:
     fs = mount(meta := LocalMeta())
     ino, repeated = await make(fs, fs.root, b"f"), fs.cache.repeated_lookups
-    fs.looks_again(USER.pid)
+    fs.expect_repeated_lookups(USER.pid)
 
     async def answer_late() -> None:
         await until(lambda: meta.held and not repeated.has_found(ino, USER.pid))

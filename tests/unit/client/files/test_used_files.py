@@ -40,7 +40,7 @@ class Scene:
         return UseMap(self.meta.store, self.meta.volume).day(ino or self.ino)
 
     def reported(self) -> list[int]:
-        return [ino for request in self.meta.asked("note_reads") for ino in request.used]
+        return [ino for request in self.meta.requests_for("note_reads") for ino in request.used]
 
     async def open_and_close(self, flags: int = os.O_RDONLY) -> None:
         self.fs.locks.release(self.ino, (await self.fs.io.open(self.ino, flags, USER)).fh)
@@ -110,7 +110,7 @@ async def test_continuous_reads_do_not_postpone_the_use_report(scene: Scene, mon
     await until(lambda: scene.fs.times.note(scene.ino) or scene.day())
 
 
-async def test_a_failed_report_is_repeated_and_logged_once(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failed_use_report_is_retried_and_logged_once(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     scene.meta.failures["note_reads"] = errno.EROFS
     await scene.open_and_close()
     await until(lambda: len(scene.reported()) > 2)

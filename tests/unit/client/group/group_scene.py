@@ -88,10 +88,10 @@ class Scene:
     async def group(self, *weights: int, **options: Any) -> list[CacheGroup]:
         """Add one member for each weight, and return the new members once all members know each other."""
         new_members = [await self.join(f"m{len(self._stacks)}", weight, **options) for weight in weights]
-        await self.agreed()
+        await self.wait_for_membership()
         return new_members
 
-    async def agreed(self) -> None:
+    async def wait_for_membership(self) -> None:
         keys = {member.membership.key for member in self.members.values()}
         await until(
             lambda: all(member.membership.members.keys() == keys for member in self.members.values()), "one list of members"
@@ -108,8 +108,8 @@ class Scene:
     def encoded(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
         return bytes(block.encode(payload, self.objects.block(self.objects.key(*ref)), *encoding))
 
-    def held(self, ref: BlockRef, data: bytes) -> bytes:
-        """An object followed by its hashes, as members keep and send it."""
+    def with_hashes(self, ref: BlockRef, data: bytes) -> bytes:
+        """Return the object followed by its hashes, which is the form in which members store and send it."""
         return data + block.prove(data, self.objects.block(self.objects.key(*ref))).hashes
 
     def written(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:

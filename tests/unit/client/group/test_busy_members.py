@@ -43,7 +43,7 @@ def thawed() -> Iterator[threading.Event]:
     event.set()
 
 
-def open_holdings(home: Path) -> list[str]:
+def open_cache_files(home: Path) -> list[str]:
     links = [os.path.realpath(entry.path) for entry in os.scandir("/proc/self/fd")]
     return [link for link in links if link.startswith(str(home.resolve())) and UNVERIFIED in link]
 
@@ -54,12 +54,12 @@ async def test_a_burst_of_connections_is_accepted_in_few_loop_iterations(scene: 
     With eight members on two cores, an iteration took 0.1 s and 30 connections were waiting, so the last ones timed out.
     """
     owner, reader = await scene.group(1, 0)
-    pings, turns = asyncio.gather(*(reader.peers.ask(entry_of(owner), PING) for _ in range(60))), 0
+    pings, iterations = asyncio.gather(*(reader.peers.ask(entry_of(owner), PING) for _ in range(60))), 0
     while not pings.done():
         await asyncio.sleep(0)
-        turns += 1
+        iterations += 1
     assert pings.result() == [True] * 60
-    assert turns < 30
+    assert iterations < 30
 
 
 async def test_the_event_loop_transfers_no_large_block_and_does_no_disk_io(
@@ -85,7 +85,7 @@ async def test_the_event_loop_transfers_no_large_block_and_does_no_disk_io(
         watch(MemberChannel, name)
     for number, member in enumerate((owner, other), 1):
         ref, written = scene.stored(), BlockRef(number, 0, BLOCK)
-        await member.offer(written, [scene.held(written, scene.written(written, bytes(BLOCK)))])
+        await member.offer(written, [scene.with_hashes(written, scene.written(written, bytes(BLOCK)))])
         await member.warm(ref, PLACE)
         await until(lambda: scene.files(written))  # noqa: B023
         await scene.at_rest()
@@ -163,13 +163,13 @@ async def test_open_cache_files_are_limited_in_number_and_age(scene: Scene, monk
     for _ in ("from the store", "from the disk"):
         assert all([await scene.reads(reader, ref) for ref in refs])
         await scene.at_rest()
-    assert len(open_holdings(scene.home)) == 2
+    assert len(open_cache_files(scene.home)) == 2
     await reader.evict(refs[0], PLACE)
-    await until(lambda: len(open_holdings(scene.home)) == 1)
+    await until(lambda: len(open_cache_files(scene.home)) == 1)
     monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_S", 0.01)
     owner.holdings.files._open._aging.cancel()  # noqa: SLF001
     owner.holdings.files._open._close_aged()  # noqa: SLF001
-    await until(lambda: not open_holdings(scene.home))
+    await until(lambda: not open_cache_files(scene.home))
 
 
 async def test_a_stalled_reader_uses_bounded_memory_and_delays_no_other_member(scene: Scene) -> None:
@@ -179,11 +179,11 @@ async def test_a_stalled_reader_uses_bounded_memory_and_delays_no_other_member(s
     await scene.at_rest()
     sending.limit_bytes = 9 * BLOCK
 
-    async def unread(*parts: object) -> None:
+    async def stalled_send(*parts: object) -> None:
         stuck.append(parts)
         await forever()
 
-    channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
+    channel: Any = SimpleNamespace(send=stalled_send, until_s=float("inf"))
     frozen = asyncio.gather(*(owner.answers.answer(channel, b"frozen", BlockRequest(MemberOp.DIRECT, ref)) for _ in range(50)))
     await until(lambda: len(stuck) == 5)
     assert await scene.reads(reader, ref)
@@ -222,14 +222,14 @@ async def test_a_stalled_reader_keeps_few_relayed_blocks_in_memory(scene: Scene)
     refs, sent = [scene.stored() for _ in range(4)], []
     relay.answers._overdraft.blocks_max = 2  # noqa: SLF001
 
-    async def unread(frame: bytes) -> None:
+    async def stalled_send(frame: bytes) -> None:
         sent.append(frame)
         await forever()
 
     for ref in refs:
         relay.receiving.begin(ref, transfer := Transfer(BLOCK))
         transfer.take(memoryview(bytes(BLOCK)))
-    channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
+    channel: Any = SimpleNamespace(send=stalled_send, until_s=float("inf"))
     frozen = asyncio.gather(*(relay.answers.answer(channel, b"frozen", BlockRequest(MemberOp.RELAY, ref)) for ref in refs * 2))
     await until(lambda: len(sent) == 8)
     assert [frame == NO for frame in sent] == [False, False, True, True] * 2
@@ -245,7 +245,7 @@ async def test_the_loop_decompresses_no_large_block(scene: Scene, monkeypatch: p
     assert in_thread == [True]
 
 
-async def test_a_store_that_hangs_takes_limited_memory_and_delays_no_cached_block(
+async def test_a_hung_store_uses_bounded_memory_and_does_not_delay_cached_blocks(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
 ) -> None:
     owner, reader = await scene.group(1, 0)
@@ -264,7 +264,7 @@ async def test_a_store_that_hangs_takes_limited_memory_and_delays_no_cached_bloc
 
 
 @pytest.mark.full
-async def test_an_owner_retries_the_store_but_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_owner_retries_store_errors_for_a_limited_time(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     failures, get = [1], owner.holdings._gets[0]  # noqa: SLF001
 
@@ -303,14 +303,14 @@ async def test_a_cancelled_read_leaks_no_connection_or_memory(scene: Scene, monk
     steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()  # noqa: SLF001
     monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *args: (steps.append(channel), advance(channel, *args))[1])
 
-    async def announces(channel: MemberChannel, _: BlockRequest) -> None:
+    async def send_header_only(channel: MemberChannel, _: BlockRequest) -> None:
         await channel.send(data_frame(BLOCK, BLOCK))
         try:
             await channel.read(1)
         finally:
             was_closed.set()
 
-    intercept(owner, announces)
+    intercept(owner, send_header_only)
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(lambda: steps)
     reading.cancel()

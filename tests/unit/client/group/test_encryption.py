@@ -80,7 +80,7 @@ async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off
         reader.membership.placement = BlockPlacement([entry])
         assert await scene.reads(reader, whole)
         assert await reader.read(ranged, None, 0, 1)
-        body = scene.held(written, scene.written(written, b"a written block " * (BLOCK // 16)))
+        body = scene.with_hashes(written, scene.written(written, b"a written block " * (BLOCK // 16)))
         assert await reader.peers.ask(entry, BlockRequest(MemberOp.PUT, written), body=[body])
     secrets = [
         *(scene.payloads[ref][100:132] for ref in (whole, ranged, written)),

@@ -45,7 +45,7 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(data)
 
 
-def connected(member: CacheGroup) -> MemberChannel:
+def connect_to(member: CacheGroup) -> MemberChannel:
     return MemberChannel.connect(entry_of(member).host, entry_of(member).port, Workers("unused", 1), 60)
 
 
@@ -187,7 +187,7 @@ def record_instant_fetch(reader: CacheGroup, ref: BlockRef) -> None:
     peer_timeout.clock = clock
 
 
-async def test_a_faulty_member_costs_one_timeout_and_the_next_ranked_member_serves(scene: Scene) -> None:
+async def test_after_one_failed_read_the_next_ranked_member_replaces_a_faulty_one(scene: Scene) -> None:
     faulty, stand_in = await scene.group(1_000_000, 1)
     set_timeouts(stand_in, peek_s=0.05)
     refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty.owner(ref), "weight", 0) > 1]
@@ -238,12 +238,12 @@ async def test_a_closed_idle_connection_is_replaced_without_failing_the_read(sce
 async def test_the_owner_serves_when_a_relay_fails_or_sends_wrong_data(scene: Scene) -> None:
     owner, relay, reader = await scene.group(1, 0, 0)
 
-    async def refers(channel: MemberChannel, request: BlockRequest) -> bool:
+    async def refer_to_relay(channel: MemberChannel, request: BlockRequest) -> bool:
         if request.op == MemberOp.FETCH:
             await channel.send(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), relay.membership.key)
         return request.op == MemberOp.FETCH
 
-    intercept(owner, refers)
+    intercept(owner, refer_to_relay)
     for answer in (None, gives_up_midway, FAULTS["noise"][0], dies):
         reader.peers.shunned.clear()
         requests = intercept(relay, answer)
@@ -280,9 +280,9 @@ def forgeries(scene: Scene, ref: BlockRef, *encoding: Any) -> list[bytes]:
     The first has matching forged hashes, and the second has the genuine hashes. The third also has the genuine trailer, if its
     length allows that.
     """
-    genuine = scene.held(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
+    genuine = scene.with_hashes(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
     forged = scene.encoded(ref, bytes(ref.size), *encoding)
-    return [scene.held(ref, forged), forged + genuine[-hashes_bytes(ref.size) :], forged[:100] + genuine[100:]]
+    return [scene.with_hashes(ref, forged), forged + genuine[-hashes_bytes(ref.size) :], forged[:100] + genuine[100:]]
 
 
 @pytest.mark.full
@@ -332,14 +332,14 @@ async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None
 
 
 async def test_a_non_member_is_rejected_even_with_a_copied_public_key_or_handshake(scene: Scene) -> None:
-    owner, member = await scene.group(1, 0, is_encrypted=False)  # so that only the proofs protect it
+    owner, member = await scene.group(1, 0, is_encrypted=False)  # so that only the handshake proofs protect the owner
     requests, request = intercept(owner), BlockRequest(MemberOp.FETCH, scene.stored()).encode()
     magic = handshake.MAGICS[False]
     hello = magic + member.membership.key + bytes(32)
     secret = member.membership.secret_with(entry_of(owner))
     assert secret is not None
 
-    honest = connected(owner)
+    honest = connect_to(owner)
     await honest.write(hello)
     recorded = handshake.proof(secret, b"client", hello + owner.membership.key + (await honest.read(72))[8:40])
     await honest.write(recorded)
@@ -347,7 +347,7 @@ async def test_a_non_member_is_rejected_even_with_a_copied_public_key_or_handsha
     assert await protocol.read_answer(honest, None)
     honest.close()
     for proof in (recorded, bytes(32), None):
-        channel = connected(owner)
+        channel = connect_to(owner)
         await channel.write(hello)
         reflected = (await channel.read(72))[40:]
         await channel.write(proof or reflected)
@@ -356,10 +356,10 @@ async def test_a_non_member_is_rejected_even_with_a_copied_public_key_or_handsha
 
     set_timeouts(owner, silence_s=0.05)
     for garbage in (b"GET / HTTP/1.1\r\n" * 9, b""):
-        channel = connected(owner)
+        channel = connect_to(owner)
         await channel.write(garbage)
         assert await is_closed(channel)
-    channel = connected(owner)
+    channel = connect_to(owner)
     await channel.write(magic, secrets.token_bytes(64))
     assert await channel.read(8) == magic
     assert await is_closed(channel)
@@ -379,7 +379,7 @@ async def test_unauthenticated_connections_cannot_crowd_out_members(scene: Scene
     owner, reader = await scene.group(1, 0)
     strangers = []
     for _ in range(10):
-        strangers.append(connected(owner))
+        strangers.append(connect_to(owner))
         await asyncio.sleep(0)  # the port's backlog is as short as the limit
     assert await scene.reads(reader, scene.stored())
     assert await is_closed(strangers[0])
@@ -393,7 +393,7 @@ async def test_evicted_unauthenticated_connections_leak_no_descriptor(scene: Sce
     [owner], strangers, waiting = await scene.group(1), [], []
     monkeypatch.setattr(owner.membership, "find", lambda *_: (waiting.append(asyncio.current_task()), forever())[1])
     for _ in range(8):
-        strangers.append(connected(owner))
+        strangers.append(connect_to(owner))
         await strangers[-1].write(handshake.MAGICS[True], secrets.token_bytes(64))
         await until(lambda: len(waiting) == len(strangers))
     await until(lambda: [task.done() for task in waiting] == [True] * 5 + [False] * 3)

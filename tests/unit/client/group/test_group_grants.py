@@ -74,7 +74,7 @@ async def test_an_owner_serves_only_blocks_that_the_grant_allows(
                     ):
                         assert await member.peers.ask(entry, BlockRequest(op, ref, place), Transfer(BLOCK)) is False, op
                 for ref, _place in (foreign, mixed_pack):
-                    assert await owner.holdings.keep(ref, [scene.held(ref, scene.encoded(ref, scene.payloads[ref]))])
+                    assert await owner.holdings.keep(ref, [scene.with_hashes(ref, scene.encoded(ref, scene.payloads[ref]))])
             assert not member.peers.avoided
 
 
@@ -117,7 +117,7 @@ async def test_the_key_of_a_revoked_member_is_rejected(home: Path) -> None:
         owner, revoked, narrowed = [
             await scene.join(name, weight, identity=name) for name, weight in (("stays", 1), ("goes", 0), ("narrowed", 0))
         ]
-        await scene.agreed()
+        await scene.wait_for_membership()
         ref, entry = scene.stored(), owner.membership.members[owner.membership.key]
         assert await scene.reads(revoked, ref)  # and its connection stays open
 

@@ -43,7 +43,7 @@ def test_adding_a_member_moves_only_its_own_share_of_blocks() -> None:
     assert all(BlockPlacement(eight).ranked(ref)[:2] == (eight[7], old) for ref, old, _ in moved)
 
 
-def test_a_thousand_members_form_a_shallow_tree() -> None:
+def test_a_thousand_members_form_a_shallow_relay_tree() -> None:
     wave, depths, children = Wave(0.0), {}, Counter[bytes | None]()
     for key in (number.to_bytes(2) for number in range(1000)):
         relay = wave.relay_for(key)
@@ -53,7 +53,7 @@ def test_a_thousand_members_form_a_shallow_tree() -> None:
     assert (max(children.values()), max(depths.values())) == (FANOUT, 5)
 
 
-async def test_the_limit_on_lingering_blocks_evicts_no_transfer_in_progress() -> None:
+async def test_the_limit_on_lingering_blocks_does_not_evict_a_running_transfer() -> None:
     lingering, refs = Lingering[int](MemoryShare(100, BlockMemory(1000))), [BlockRef(number, 0, 50) for number in range(4)]
     for ref in refs:
         lingering.begin(ref, ref.slice)
@@ -76,7 +76,7 @@ def test_the_seed_is_not_written_through_a_symbolic_link(tmp_path: Path) -> None
 
 def test_group_options_are_parsed_and_validated() -> None:
     def parse(name: str, weight: int | None, listen: str, cache_bytes: int, timeout_s: float = 2) -> GroupSettings | None:
-        return GroupSettings.given(name, weight, listen, timeout_s, cache_bytes)
+        return GroupSettings.from_options(name, weight, listen, timeout_s, cache_bytes)
 
     assert parse("", None, "", 1) is None
     assert parse("g", None, "", 1) == GroupSettings("g", 1, None, 2, 16, 0.2)

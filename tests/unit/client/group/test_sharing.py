@@ -27,7 +27,7 @@ from keelfs.objects.block import SEGMENT_BYTES, hashes_bytes
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
 from tests.kit.client.keyrings import changed, keyring_of
-from tests.kit.servers.mirrored import copied, equal
+from tests.kit.servers.mirrored import create_mirror_data, equal
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.client.group.group_scene import BLOCK, LONG_TIMEOUTS, Scene, forever, intercept, set_timeouts
@@ -37,7 +37,7 @@ KEY = bytes(range(32))
 
 
 @pytest.mark.full
-async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
+async def test_a_group_fetches_and_caches_each_block_only_once(scene: Scene) -> None:
     members = await scene.group(1, 1, 1, 0, 0)
     refs = [scene.stored(size) for size in (1, 70_000, BLOCK - 1, *[BLOCK] * 5)]
     for _ in ("cold", "from the disks"):
@@ -83,7 +83,7 @@ async def test_a_small_read_finds_a_data_key_that_was_added_after_the_mount_bega
 async def test_members_relay_a_block_while_still_receiving_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, *readers = await scene.group(1, *[0] * (FANOUT + 3))
     ref, rest_may_follow, copies = scene.stored(), asyncio.Event(), []
-    data = scene.held(ref, scene.encoded(ref, scene.payloads[ref]))
+    data = scene.with_hashes(ref, scene.encoded(ref, scene.payloads[ref]))
     await owner.warm(ref, PLACE)
     await scene.at_rest()
 
@@ -129,7 +129,7 @@ async def test_written_blocks_reach_their_owners_before_the_writer_exits(scene: 
     writer, owner, reader = await scene.group(0, 1, 0)
     for number in range(1, 80):  # more than may be in flight at once
         ref = BlockRef(number, 0, 1000 if number > 2 else BLOCK)
-        data = scene.held(ref, scene.written(ref, bytes([number]) * ref.size))
+        data = scene.with_hashes(ref, scene.written(ref, bytes([number]) * ref.size))
         await writer.offer(ref, [data[:10], data[10:]])
     await scene.stop("m0")
     await scene.at_rest()
@@ -239,7 +239,7 @@ async def test_members_keep_sharing_while_the_server_is_down_and_rejoin_afterwar
 @pytest.mark.full
 async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
     at_source = await scene.join("source")
-    copied(scene.served, scene.home / "mirror")
+    create_mirror_data(scene.served, scene.home / "mirror")
     async with serving(scene.home / "mirror", volume=False) as mirror:
         await equal(scene.served, mirror)
         owner, reader = [await scene.join(name, weight, at=mirror.listen) for name, weight in (("a", 1), ("b", 0))]

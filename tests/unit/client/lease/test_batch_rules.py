@@ -31,7 +31,7 @@ def change(**fields: Any) -> tuple[pb.Request, str, bytes]:
 def test_a_batch_takes_only_what_its_request_can_express() -> None:
     open_batch = batch.Batch(1, 0.0)
     assert open_batch.take(*create(1))
-    for unfit in (
+    for unsupported in (
         create(2, mode=0o4755),
         create(2, cred={"groups": [2**31] * 20_000}),
         (pb.Request(rename=pb.Rename(parent=1, parent2=2)), "rename", ATTR),
@@ -42,7 +42,7 @@ def test_a_batch_takes_only_what_its_request_can_express() -> None:
         change(valid=FATTR_MODE, mode=0o2755),
         change(valid=FATTR_MODE, cred={"uid": 7}),
     ):
-        assert not open_batch.take(*unfit), unfit[0]
+        assert not open_batch.take(*unsupported), unsupported[0]
     assert [open_batch.take(*arguments) for arguments in (create(2), change(valid=FATTR_MODE), commit(1), commit(1))] == [
         True,
         True,
@@ -51,7 +51,7 @@ def test_a_batch_takes_only_what_its_request_can_express() -> None:
     ]
 
 
-def test_a_batch_merges_no_change_into_a_file_after_its_rename() -> None:
+def test_a_batch_does_not_merge_changes_into_a_file_after_its_rename() -> None:
     """The rename would then come last, and set the ctime back."""
     open_batch = batch.Batch(1, 0.0)
     assert open_batch.take(*create(1))

@@ -56,7 +56,7 @@ async def test_changes_whose_answers_were_lost_are_applied_once(both: Scene) -> 
     assert await both.two.read("d/moved") == b"once"
 
 
-async def test_an_open_file_keeps_its_data_but_loses_its_lock_when_the_session_expires(both: Scene) -> None:
+async def test_session_expiry_keeps_buffered_data_but_drops_locks(both: Scene) -> None:
     fs, lock = both.one.fs, LockRange(7, 1, 1, 0, 2**63 - 1, 0)
     attr, opened = await answer(fs.io.create(fs.root, b"open", 0o644, 0, os.O_RDWR, USER))
     await write(fs, attr.ino, opened.fh, 0, DATA)
@@ -87,6 +87,6 @@ def test_an_identity_with_many_dormant_sessions_evicts_only_its_own(monkeypatch:
     monkeypatch.setattr(dormant, "WEIGHT_MAX", 4 * dormant.SESSION_WEIGHT)
     table = dormant.DormantSessions()
     for number, (identity, root) in enumerate([("a", 1), ("b", 2), ("b", 3), ("b", 3), ("b", 3)], 1):
-        assert not table.surplus(0.0)
+        assert not table.next_to_close(0.0)
         table.add(SessionRecord(number, 1, Ino(root), b"", "", 0, 0, identity, dormant=1), 0.0)
-    assert table.surplus(0.0) == 3
+    assert table.next_to_close(0.0) == 3

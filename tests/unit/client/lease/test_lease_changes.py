@@ -41,7 +41,7 @@ class Leaseholder:
     async def read(self, **operation: Any) -> pb.Response:
         return await self.meta.read(pb.Request(**operation))
 
-    async def written(self) -> None:
+    async def wait_for_journal(self) -> None:
         """Wait until the service has answered all write-back changes."""
         if (settled := self.meta.settled()) is not None:
             await settled
@@ -54,7 +54,7 @@ async def held() -> Leaseholder:
     meta.router.journal.set_aside_in(enable_set_aside(meta, leaseholder.fs.cache.data, leaseholder.fs, SetAsideList("/mnt")))
     leaseholder.top = (await leaseholder.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     leaseholder.file = await make(leaseholder.fs, leaseholder.top, b"file")
-    await leaseholder.written()
+    await leaseholder.wait_for_journal()
     assert len(meta.router.state.directories) == 1
     return leaseholder
 
@@ -105,7 +105,7 @@ async def test_a_tmpfile_can_be_linked_under_a_lease(held: Leaseholder) -> None:
 
 
 @pytest.mark.parametrize("case", ["link out", "rename out", "rename in", "exchange", "whiteout", "copy in", "clone"])
-async def test_a_change_that_cannot_be_applied_locally_returns_the_inodes_it_changes(held: Leaseholder, case: str) -> None:
+async def test_a_change_that_needs_the_service_returns_the_leases_on_its_inodes(held: Leaseholder, case: str) -> None:
     held.meta.failures["acquire_lease"] = errno.EAGAIN
     other = await make(held.fs, ROOT, b"other")
     source, target = {"parent": held.top, "name": b"file"}, {"parent2": ROOT, "name2": b"out"}
@@ -158,8 +158,8 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
     with capture_logs() as logs:
         await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
         with pytest.raises(FsError, match="EIO"):
-            await held.written()
-        await held.written()
+            await held.wait_for_journal()
+        await held.wait_for_journal()
     assert held.top not in held.meta.router.state.inodes
     assert [(event["log_level"], event["path"]) for event in logs] == [("warning", "top/lost")]
     assert held.meta.router.journal.losses.replays == 1

@@ -18,7 +18,7 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
 
 
-async def test_a_create_blocked_by_a_claim_delays_no_other_file_and_then_gets_eexist(tmp_path: Path) -> None:
+async def test_a_create_waits_for_a_claim_without_blocking_other_files_then_gets_eexist(tmp_path: Path) -> None:
     async with scene(tmp_path) as both:
         await both.two.write("file", b"data")
         await both.one.mkdir("d")
@@ -47,7 +47,7 @@ async def test_a_create_blocked_by_a_claim_delays_no_other_file_and_then_gets_ee
         ("d/a", "d/beside", 1, True),
     ],
 )
-async def test_a_rename_after_an_expiry_moves_nothing_that_another_mount_has_written(
+async def test_a_late_rename_does_not_move_files_that_another_mount_has_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved: str, written: str, entries_max: int, stays: bool
 ) -> None:
     monkeypatch.setattr(conflicts, "MOVED_ENTRIES_MAX", entries_max)

@@ -81,7 +81,9 @@ async def chmod(mount: Mount, path: str, mode: int) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("local_change", ["rewrite", "replace"])
 @pytest.mark.parametrize("remote_change", ["rewrite", "replace", "remove"])
-async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, local_change: str, remote_change: str) -> None:
+async def test_only_the_file_that_both_mounts_have_changed_is_set_aside(
+    both: Scene, local_change: str, remote_change: str
+) -> None:
     async def change(mount: Mount, operation: str, data: bytes) -> None:
         if operation == "remove":
             await mount.unlink("d/f")
@@ -369,7 +371,7 @@ async def test_data_written_after_a_refused_access_restriction_stays_private(
 
 
 @pytest.mark.parametrize("operation", ["rename", "link", "copy"])
-async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scene, operation: str) -> None:
+async def test_a_file_is_not_moved_or_copied_into_a_directory_whose_chmod_was_refused(both: Scene, operation: str) -> None:
     leaseholder, journal = both.one, both.one.meta.router.journal
     await leaseholder.mkdir("d/sub")
     await leaseholder.write("d/large", OLD * 200)
@@ -390,7 +392,7 @@ async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scen
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
-async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
+async def test_changes_that_rely_on_a_refused_chmod_are_not_applied(
     both: Scene, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     """Other users must never be able to read the secret, which either starts in a private directory or is written later."""
@@ -462,8 +464,10 @@ async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: S
     assert await both.two.read("d/f") == OLD
 
 
-async def test_the_refusal_of_a_cancelled_follower_raises_nothing(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An exception would end the replay that passes it on, and leave the journal stopped."""
+async def test_failing_an_already_cancelled_request_does_not_raise(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The request was queued behind the journal. An exception would abort the replay that sends it, and leave the journal
+    stopped.
+    """
     sender, cancelled = both.one.meta.sender, asyncio.get_running_loop().create_future()
     cancelled.cancel()
     with monkeypatch.context() as patch:
@@ -611,7 +615,7 @@ async def test_the_changes_of_a_closed_session_are_set_aside(both: Scene, monkey
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
 
 
-async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+async def test_a_mount_that_missed_a_store_move_sets_aside_its_data_in_the_old_store(both: Scene, tmp_path: Path) -> None:
     async with both.away(), both.harness.admin_stub() as stub:
         await both.one.write("d/f", MINE)
         async with after_expiry(both):
@@ -621,7 +625,9 @@ async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
 
 
-async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+async def test_a_mount_that_wakes_as_a_store_move_ends_sets_aside_its_data_in_the_old_store(
+    both: Scene, tmp_path: Path
+) -> None:
     async def change(**changes: object) -> Any:
         changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
         return json.loads(changed.settings_json)
@@ -634,7 +640,7 @@ async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_
     assert await set_aside(both) == {"d/new": MINE, "e/other": OTHER}
 
 
-def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:
+def test_a_mount_that_missed_a_store_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     with contextlib.closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/old"))) as store:

@@ -28,8 +28,8 @@ from keelfs.objects.slices import SliceExtent
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.plaintext import MARKER, any_has, marked
-from tests.kit.servers.mirrored import copied, equal, promote
+from tests.kit.plaintext import MARKER, any_file_contains, marked
+from tests.kit.servers.mirrored import create_mirror_data, equal, promote
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Store
@@ -55,7 +55,7 @@ class Site:
         return mount
 
     async def holder(self, mount: Mount | None = None, name: str = "d") -> Mount:
-        """A mount whose next small file in this new directory goes into a pack."""
+        """Return a mount with a lease on the new directory `name`. Its next small file there goes into a pack."""
         mount = mount or await self.mount()
         await mount.mkdir(name)
         await mount.take(name)
@@ -64,7 +64,7 @@ class Site:
         return mount
 
     async def mirror(self) -> Harness:
-        copied(self.source, self.home / "mirror")
+        create_mirror_data(self.source, self.home / "mirror")
         copy = await self.stack.enter_async_context(serving(self.home / "mirror", volume=False))
         await equal(self.source, copy)
         return copy
@@ -101,8 +101,8 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         encrypted_site = Site(tmp_path, source, Store(), stack)
         yield encrypted_site
         assert not list(invariants.check(encrypted_site.source.server.store))
-    assert any_has(tmp_path, b"first")
-    assert not any_has(tmp_path, MARKER)
+    assert any_file_contains(tmp_path, b"first")
+    assert not any_file_contains(tmp_path, MARKER)
 
 
 @pytest.mark.full
@@ -144,15 +144,15 @@ async def test_packs_and_spills_use_a_rotated_key_that_readers_load_on_demand(si
 
 @pytest.fixture
 def flowing(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """Mirrors lag while this is clear."""
-    event, take = asyncio.Event(), Follower._take
+    """An event that the test clears to make mirrors lag, and sets to let them catch up."""
+    event, take = asyncio.Event(), Follower._apply_batch
 
     async def delayed_take(*arguments: Any) -> None:
         await event.wait()
         await take(*arguments)
 
     event.set()
-    monkeypatch.setattr(Follower, "_take", delayed_take)
+    monkeypatch.setattr(Follower, "_apply_batch", delayed_take)
     return event
 
 

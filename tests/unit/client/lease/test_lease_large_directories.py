@@ -19,7 +19,7 @@ from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, write
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
-from tests.unit.client.lease_scene import Scene, change_and_look, scene
+from tests.unit.client.lease_scene import Scene, change_and_check, scene
 
 OLD = [f"old{n}" for n in range(40)]
 
@@ -42,7 +42,7 @@ async def both(tmp_path: Path) -> AsyncIterator[Scene]:
         # A lease does not cover files that another mount has open.
         await until(lambda: not len(mounts.harness.server.leader_state.tables.open_files))
         await mounts.one.take("d")
-        assert mounts.one.meta.router.state.partial.rests
+        assert mounts.one.meta.router.state.partial.unloaded
         yield mounts
 
 
@@ -129,7 +129,7 @@ async def test_rmdir_fails_if_the_directory_has_only_unloaded_entries(both: Scen
         await answer(both.one.fs.names.rmdir(both.one.fs.root, b"d", USER))
 
 
-async def test_only_the_holder_loads_entries(both: Scene) -> None:
+async def test_only_the_leaseholder_may_load_entries(both: Scene) -> None:
     with pytest.raises(FsError, match="EAGAIN"):
         await both.two.meta.read(pb.Request(load_entries={"ino": await both.one.ino("d"), "name": b"old1"}))
 
@@ -162,5 +162,5 @@ async def test_mounts_stay_coherent_under_random_changes_with_partial_leases(
                     await both.one.write(f"{path}/{name}")
             workers = 1 + seed % 4
             await asyncio.gather(
-                *[change_and_look(both, random.Random(f"{seed} {n}"), n, 300 // workers) for n in range(workers)]
+                *[change_and_check(both, random.Random(f"{seed} {n}"), n, 300 // workers) for n in range(workers)]
             )

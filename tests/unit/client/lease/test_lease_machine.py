@@ -277,7 +277,7 @@ class SideBySide:
     async def do(self, step: Step) -> None:
         self.clock.ns += 1000
         for side in self.sides:
-            side.meta.hear(told=False)  # frees the orphans that are no longer open
+            side.meta.drain_queue(notify=False)  # frees the orphans that are no longer open
         if step.kind in OTHERS:
             await self.other(step)
             return
@@ -337,7 +337,7 @@ class SideBySide:
             await asyncio.sleep(0)
         assert not meta.router.journal
         for side in self.sides:
-            side.meta.hear(told=False)
+            side.meta.drain_queue(notify=False)
         assert self.leasing.state() == self.plain.state()
         for side in self.sides:
             for at in self.open:

@@ -57,7 +57,7 @@ async def fill(mount: Mount, directory: str, caller: Caller = ANN) -> int:
     raise AssertionError("the quota does not hold")
 
 
-async def answer_without_sending(both: Scene) -> None:
+async def allocate_in_journal(both: Scene) -> None:
     """Make mount `one` allocate 20 MiB for ANN locally. The change waits in the journal behind a pack."""
     await both.one.mkdir("held")
     await both.one.write("held/first", b"reserves quota for further writes", who=ANN)
@@ -68,7 +68,9 @@ async def answer_without_sending(both: Scene) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize(("kind", "number"), [(QUOTA_USER, 7), (QUOTA_USER, DEFAULT_ID), (QUOTA_GROUP, 99)])
-async def test_holders_fill_the_quota_of_an_owner_exactly(both: Scene, small_windows: None, kind: int, number: int) -> None:
+async def test_leaseholders_fill_the_quota_of_an_owner_exactly(
+    both: Scene, small_windows: None, kind: int, number: int
+) -> None:
     """The files inherit their group from setgid directories. The limit is set while these directories are leased."""
     places = ((both.one, "one"), (both.two, "two"))
     for mount, path in places:
@@ -108,7 +110,7 @@ async def test_a_remote_change_cannot_use_quota_reserved_by_a_leaseholder(both: 
     ino = await other_mount.ino("large")
     await other_mount.mkdir("own")
     await change(other_mount, "setattr", "", valid=SetAttrValid.MODE, mode=0o777)
-    await answer_without_sending(both)
+    await allocate_in_journal(both)
     if operation == "after its journal":
         await other_mount.write("own/large", who=ANN)
         ino = await other_mount.ino("own/large")
@@ -143,13 +145,13 @@ async def test_quota_that_a_trash_restore_could_need_is_not_reserved_for_a_lease
 
 async def test_owner_reservations_are_released_with_the_last_lease(both: Scene) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
-    await answer_without_sending(both)
+    await allocate_in_journal(both)
     await both.two.read("held/first")
     assert both.one.meta.router.state.owners is None
     assert not both.harness.server.leader_state.leases.headroom.reserved(both.one.meta.session_id)
 
 
-async def test_owners_are_reserved_again_if_a_new_lease_overtakes_the_last_release(
+async def test_owner_quota_is_reserved_again_if_a_new_lease_races_with_the_last_release(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
@@ -172,8 +174,10 @@ async def test_owners_are_reserved_again_if_a_new_lease_overtakes_the_last_relea
     assert both.harness.server.leader_state.leases.headroom.reserved(leaseholder.meta.session_id)
 
 
-async def test_a_mount_reserves_the_owners_that_the_leader_assumes_for_an_unknown_parent(both: Scene) -> None:
-    """Otherwise the leader refuses the journal of a restricted mount (growth.py)."""
+async def test_a_mount_reserves_quota_for_every_owner_that_the_leader_may_charge(both: Scene) -> None:
+    """The leader must assume the owners if it does not know the parent yet. Without their reservations, it refuses the journal
+    of a restricted mount (growth.py).
+    """
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     await both.one.mkdir("shared")
     await change(both.one, "setattr", "shared", valid=SetAttrValid.MODE | SetAttrValid.GID, mode=0o2777, gid=99)

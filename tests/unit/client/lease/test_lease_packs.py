@@ -65,7 +65,7 @@ async def test_unstored_pack_data_stays_small_when_users_share_a_slow_store(
 
 
 @pytest.mark.full
-async def test_the_window_of_packs_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_pack_window_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packer, "_DELAY_S", 3600)
     token = fair_shares.USER.set(4001)
     for n in range(200):
@@ -107,7 +107,7 @@ async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, 
     assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
 
 
-async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: Scene) -> None:
+async def test_utimens_of_a_packed_file_is_merged_into_its_commit(both: Scene) -> None:
     await both.one.write("d/first", DATA)  # waits for slice numbers
     fs, mtime_ns = both.one.fs, 10**18
     attr, opened = await fs.io.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
@@ -207,7 +207,7 @@ async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) 
 
 @pytest.mark.full
 @pytest.mark.parametrize("operation", ["unlink", "truncate", "overwrite", "append"])
-async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, operation: str) -> None:
+async def test_a_pack_is_not_freed_before_its_last_file_is_committed(both: Scene, operation: str) -> None:
     """Invariant L5."""
     await both.one.write("d/first", DATA)
     if operation == "unlink":

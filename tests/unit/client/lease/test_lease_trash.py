@@ -73,7 +73,7 @@ async def fill_trash(both: Scene, directories: int, *, whole: bool = False) -> N
     if not whole:
         await empty_directory(both.two, await both.two.ino("tree"))
     tables = both.harness.server.leader_state.tables
-    await tables.leases.answered(tables.leases.everything(both.two.meta.attachment.volume_id))
+    await tables.leases.await_recalls(tables.leases.full_recalls(both.two.meta.attachment.volume_id))
     await until(lambda: not len(tables.open_files))
     if whole:
         await writes(both).call(ops.RemoveTree(both.two.fs.root, b"tree", False, ops.ROOT))

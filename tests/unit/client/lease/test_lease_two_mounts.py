@@ -31,7 +31,7 @@ from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, read
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
-from tests.unit.client.lease_scene import Mount, Scene, change_and_look, scene
+from tests.unit.client.lease_scene import Mount, Scene, change_and_check, scene
 
 MIB: Final = 1 << 20
 
@@ -230,7 +230,7 @@ async def test_a_lease_can_be_reacquired_after_a_lost_connection(both: Scene) ->
     assert await both.two.read("d/f") == bytes(9000)
 
 
-async def test_the_oldest_directories_are_returned_to_save_memory(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_oldest_leases_are_returned_to_save_memory(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_state, "DIRECTORIES_MAX", 3)
     for path in ("top", "top/a", "top/b", "top/c"):
         await both.one.mkdir(path)
@@ -298,7 +298,9 @@ async def fill(mount: Mount, directory: str, data: bytes) -> int:
 
 @pytest.mark.full
 @pytest.mark.parametrize(("limits", "fit"), [({"inodes": 502}, 500), ({"bytes": 300 << 14}, 300)])
-async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
+async def test_leaseholders_fill_a_directory_quota_exactly(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int
+) -> None:
     for module in ("keelfs.core.footprint", "keelfs.metaserver.lease.headroom"):
         monkeypatch.setattr(f"{module}.WINDOW_BYTES", 16 * footprint.CHANGE_BYTES)
     monkeypatch.setattr(headroom, "WINDOW_CHANGES", 16)
@@ -377,7 +379,7 @@ async def test_random_changes_are_seen_at_once_while_leases_come_and_go(
             for path in ("a", "a/b", "c"):
                 await both.one.mkdir(path)
             await asyncio.gather(
-                *[change_and_look(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)]
+                *[change_and_check(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)]
             )
             assert both.harness.server.leader_state.leases.recalled > 10
 

@@ -61,7 +61,7 @@ def test_the_kernels_cache_expires_within_the_lease_although_clocks_differ() -> 
     assert (TRUSTED_S + CACHED_S) * CLOCK_RATE_MAX <= LEASE_S
 
 
-def test_a_renewal_counts_from_when_it_was_sent() -> None:
+def test_a_renewed_lease_counts_from_when_the_renewal_was_sent() -> None:
     lease = CacheLease(100)
     lease.used()
     assert lease.ask(101)
@@ -91,7 +91,7 @@ async def test_an_idle_client_keeps_its_lease(tmp_path: Path, time: Time) -> Non
         assert not resets
 
 
-async def test_requests_are_answered_although_every_step_takes_longer_than_a_lease(tmp_path: Path, time: Time) -> None:
+async def test_requests_complete_even_if_the_lease_expires_at_every_step(tmp_path: Path, time: Time) -> None:
     time.step_s = LEASE_S
     async with attached(tmp_path) as (client, resets):
         for name in (b"a", b"b", b"c"):

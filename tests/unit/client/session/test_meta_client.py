@@ -155,7 +155,7 @@ async def test_requests_beyond_the_in_flight_limit_are_queued(service: FakeMeta)
     await client.close()
 
 
-async def test_requests_beyond_the_limit_are_sent_even_if_the_answers_take_long(service: FakeMeta) -> None:
+async def test_queued_requests_are_sent_even_if_earlier_replies_are_slow(service: FakeMeta) -> None:
     """After HOLD_BACK_S the client tries to send them, which the limit forbids. The next answer must make it try again."""
     client = await connected(service, limits=FrameLimits(in_flight_requests=4))
     service.answer = silent

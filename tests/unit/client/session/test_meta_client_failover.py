@@ -17,10 +17,21 @@ import pytest
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.redial import AFTER_LOSS, LOST_TICKS, PING_TICKS, STALL_TICKS, DialRound, Doubt, Endpoints, Pulse
+from keelfs.client.session.redial import (
+    AFTER_LOSS,
+    LOST_TICKS,
+    PING_TICKS,
+    STALL_TICKS,
+    TICK_S,
+    DialRound,
+    Endpoints,
+    LivenessAction,
+    Pulse,
+)
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.manual_threads import ManualClock
 from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.client.fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent
 
@@ -311,11 +322,15 @@ async def test_a_client_stays_with_a_slow_leader(nodes: list[FakeMeta]) -> None:
 
 
 async def test_an_idle_client_does_not_probe_other_nodes(nodes: list[FakeMeta]) -> None:
-    async with connected(*nodes) as client:
+    clock = ManualClock()
+    client = await MetaClient.connect(url_of(*nodes), "test", clock=clock, timeouts=QUICK)
+    try:
         await client.change(mkdir())
-        pulse = Pulse()
-        assert all(pulse.tick(1, 1, waiting=False) is Doubt.NONE for _ in range(PING_TICKS))
-        assert not nodes[1].attaches
+        for _ in range(3 * STALL_TICKS):
+            clock.advance(TICK_S)
+            assert not client.receiver._probing.is_busy  # noqa: SLF001
+    finally:
+        await client.close()
 
 
 async def test_a_file_opened_during_a_probe_is_reported_to_the_new_leader(nodes: list[FakeMeta]) -> None:
@@ -337,7 +352,7 @@ async def test_a_file_opened_during_a_probe_is_reported_to_the_new_leader(nodes:
         assert list(nodes[1].live.attach.open_inodes) == [9]
 
 
-async def test_a_cached_open_that_is_not_reported_yet_is_held_at_the_new_leader(nodes: list[FakeMeta]) -> None:
+async def test_an_unreported_cached_open_is_registered_with_the_new_leader(nodes: list[FakeMeta]) -> None:
     """The file system registers its cached opens when it is notified of the reset."""
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
@@ -379,7 +394,7 @@ async def test_a_client_starts_a_new_session_if_the_new_leader_does_not_know_the
 # --- dialing and liveness rules, without I/O ---
 
 
-def test_the_delay_between_searches_is_a_small_part_of_the_outage() -> None:
+def test_the_delay_between_leader_searches_is_a_small_part_of_the_outage() -> None:
     outage_s = 0.0
     for retries in range(30):
         assert AFTER_LOSS.delay_s(retries) <= 0.1 + outage_s / 4
@@ -397,7 +412,7 @@ def test_a_dial_round_tries_hinted_nodes_first_and_each_node_at_most_twice() -> 
     assert dial_round.next() == A
     dial_round.failed(A, B)
     assert dial_round.next() == B
-    dial_round.failed(B, A)  # twice is enough
+    dial_round.failed(B, A)  # each node is tried at most twice
     assert not dial_round
 
 
@@ -431,18 +446,18 @@ def test_a_silent_connection_is_pinged_and_then_declared_lost() -> None:
     pulse = Pulse()
     pulse.tick(1, 0, waiting=False)
     doubts = [pulse.tick(1, 0, waiting=False) for _ in range(LOST_TICKS)]
-    assert doubts.index(Doubt.PING) == PING_TICKS - 1
-    assert doubts[-1] is Doubt.LOST
-    assert doubts.count(Doubt.NONE) == LOST_TICKS - 2
+    assert doubts.index(LivenessAction.PING) == PING_TICKS - 1
+    assert doubts[-1] is LivenessAction.LOST
+    assert doubts.count(LivenessAction.NONE) == LOST_TICKS - 2
     pulse.tick(2, 0, waiting=False)
-    assert pulse.tick(2, 0, waiting=False) is Doubt.NONE
+    assert pulse.tick(2, 0, waiting=False) is LivenessAction.NONE
 
 
 def test_notifications_without_replies_trigger_probes_of_other_nodes() -> None:
     pulse = Pulse()
     doubts = [pulse.tick(n, 0, waiting=True) for n in range(1, 60)]
-    assert doubts[: STALL_TICKS - 1] == [Doubt.NONE] * (STALL_TICKS - 1)
-    assert doubts[STALL_TICKS - 1] is Doubt.PROBE
-    assert Doubt.LOST not in doubts
-    assert 20 < doubts.count(Doubt.PROBE) < 30
-    assert pulse.tick(60, 1, waiting=True) is Doubt.NONE
+    assert doubts[: STALL_TICKS - 1] == [LivenessAction.NONE] * (STALL_TICKS - 1)
+    assert doubts[STALL_TICKS - 1] is LivenessAction.PROBE
+    assert LivenessAction.LOST not in doubts
+    assert 20 < doubts.count(LivenessAction.PROBE) < 30
+    assert pulse.tick(60, 1, waiting=True) is LivenessAction.NONE

@@ -51,7 +51,7 @@ async def test_a_frame_contains_all_queued_requests_in_order() -> None:
 
 
 @pytest.mark.parametrize("body", [1, 100, 118, 119, 127, 128, 16383, 16384, 70000])
-async def test_every_length_of_request_is_framed(body: int) -> None:
+async def test_requests_of_any_length_are_framed_correctly(body: int) -> None:
     session = Session(FrameLimits())
     session.submit(pb.Request(mkdir=pb.MkDir(name=b"x" * body)), change=True)
     session.submit(mkdir(b"after"), change=True)
@@ -323,7 +323,9 @@ async def test_only_requests_that_are_safe_to_retry_carry_over_to_the_next_sessi
 
 
 async def test_changes_under_a_lease_do_not_outlive_their_session() -> None:
-    """`new` replaces `old` after a copy was kept. The first rename is lost, so the second one must not happen."""
+    """The first rename saves `old` as `copy`, and the second replaces `old`. The first is lost, so the second must
+    not be sent.
+    """
     session = Session(FrameLimits())
     renames = []
     for name, name2 in ((b"old", b"copy"), (b"new", b"old")):
@@ -354,7 +356,7 @@ async def test_a_timed_out_change_fails_its_caller_but_is_still_sent() -> None:
     assert session.acked_seq == 2
 
 
-async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> None:
+async def test_notifications_are_acknowledged_in_order_once_they_take_effect() -> None:
     waits: dict[int, asyncio.Future[None]] = {}
     acknowledged: list[int] = []
 

@@ -191,10 +191,10 @@ def test_unreadable_or_mismatched_tls_files_are_rejected(certificates: Path, tmp
 
 
 def test_incomplete_tls_options_are_rejected() -> None:
-    assert ClientTlsFiles.given("", "", "") is None
+    assert ClientTlsFiles.from_options("", "", "") is None
     for ca, cert, key in (("", "c", "k"), ("a", "c", ""), ("a", "", "k")):
         with pytest.raises(ClientError, match="--tls"):
-            ClientTlsFiles.given(ca, cert, key)
+            ClientTlsFiles.from_options(ca, cert, key)
 
 
 async def test_a_mount_logs_a_certificate_error_once_and_reconnects_with_new_files(certificates: Path, tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
     return [round(firsts[node] / 100) for node in NODES[:4]]
 
 
-def test_the_rate_of_moves_between_nodes_does_not_grow_with_the_crowd() -> None:
+def test_the_rate_of_moves_between_nodes_does_not_grow_with_the_session_count() -> None:
     assert [count / placed(1, count).slowdown for count in (FEW, CROWD, 10 * CROWD)] == [FEW, CROWD, CROWD]
 
 
@@ -67,8 +67,8 @@ def test_a_node_is_far_only_after_three_slow_round_trips() -> None:
 def test_a_new_client_first_tries_the_node_that_it_will_prefer() -> None:
     for session in range(1, 20):
         placement = placed(session, 500)
-        assert Placement(AUTO, seed=placement.seed).guessed(NODES[:4]) == placement.ranked()
-        assert placement.guessed(NODES) == Placement(LEADER, seed=placement.seed).guessed(NODES) == NODES
+        assert Placement(AUTO, seed=placement.seed).dial_order(NODES[:4]) == placement.ranked()
+        assert placement.dial_order(NODES) == Placement(LEADER, seed=placement.seed).dial_order(NODES) == NODES
 
 
 def test_the_leader_is_recognized_under_another_name() -> None:

@@ -129,7 +129,7 @@ async def test_unused_reserved_quota_is_returned() -> None:
     assert mounted.reserved > UNIT
     with pytest.raises(Refused):
         mounted.meta.leader.tables.reservations.reserve(mounted.meta.other, mounted.meta.path(b"f"), 64 << 20, 64 << 20)
-    mounted.meta.hear()
+    mounted.meta.drain_queue()
     await mounted.fs.cache.settled()
     assert mounted.reserved == UNIT  # only for the dirty data
     await mounted.close(file)
@@ -175,7 +175,7 @@ async def test_quota_for_dirty_data_is_reserved_again_after_a_reconnect() -> Non
     await mounted.close(file)
 
 
-async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
+async def test_dirty_data_still_counts_against_the_quota_after_a_failed_renewal() -> None:
     """Regression: the next write ignored the dirty data, so the mount accepted more than the limit, and `close` failed."""
     mounted = Mounted(8 * UNIT)
     file = await mounted.open(b"f")
@@ -218,7 +218,7 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
     meta.reset("reconnected")
     assert mounted.reserved == (2 if is_applied else 5) * UNIT
     await asyncio.sleep(0)
-    mounted.reservation.wanted(1)
+    mounted.reservation.return_unused(1)
     assert not meta.counts["return_quota"]
     assert not mounted.reservation.take(mounted.fs.cache.files[file[0]], 5 * UNIT, UNIT)
     meta.deliver()
@@ -227,7 +227,7 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
     assert mounted.reserved == 2 * UNIT
 
 
-async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None:
+async def test_a_quota_renewal_gets_zero_bytes_if_other_reservations_exceed_the_limit() -> None:
     """Regression: the renewal was granted a negative amount, which cannot be encoded, and the server stopped."""
     mounted = Mounted(10 * UNIT)
     meta, file = mounted.meta, await mounted.open(b"f")
@@ -237,10 +237,8 @@ async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None
     assert (renewed.granted_bytes, mounted.reserved) == (0, 10 * UNIT)
 
 
-async def test_an_unanswered_renewal_is_not_resent_on_the_next_stream() -> None:
-    """Regression: the next stream sent both the old and a new renewal, so the mount reserved twice, at other
-    mounts' expense.
-    """
+async def test_an_unanswered_quota_renewal_is_not_resent_on_the_next_stream() -> None:
+    """Regression: both the old and a new renewal were sent, so the mount reserved twice, at other mounts' expense."""
     mounted = Mounted(64 << 20)
     meta, file = mounted.meta, await mounted.open(b"f")
     await mounted.write(file, 0, UNIT)
@@ -253,8 +251,8 @@ async def test_an_unanswered_renewal_is_not_resent_on_the_next_stream() -> None:
     await mounted.fs.cache.settled()
 
 
-async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None:
-    """Regression: the report overtook the renewals and ended the grace period. Other mounts then took the quota."""
+async def test_a_mount_returns_its_leases_to_a_new_leader_only_after_renewing_its_quota() -> None:
+    """Regression: `returned_all` overtook the quota renewals and ended the grace period. Other mounts then took the quota."""
     meta = LocalMeta(leases=True)
     meta.holding = True
     with mock.patch.object(meta, "send_frame") as send_frame:
@@ -280,8 +278,8 @@ async def test_a_limit_set_after_the_attach_still_applies_while_disconnected() -
 async def test_removing_and_setting_a_limit_take_effect_on_a_running_mount() -> None:
     mounted = Mounted(UNIT)
     mounted.limit(0)
-    mounted.meta.leader.tables.reservations.no_account_limits_bytes(mounted.meta.volume)
-    mounted.meta.hear()
+    mounted.meta.leader.tables.reservations.record_no_byte_limits(mounted.meta.volume)
+    mounted.meta.drain_queue()
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 2 * UNIT) == 2 * UNIT
     assert not mounted.meta.counts["reserve_quota"]
@@ -323,14 +321,14 @@ async def test_a_commit_consumes_its_reservation_unless_it_is_refused() -> None:
 
     async def commit() -> pb.CommitSlices:
         await service.commit(file[0], [SliceToCommit(0, 0, await service.new_slice_id(), 2 * UNIT, 0, 2 * UNIT, b"")], 0, False)
-        return mounted.meta.asked("commit_slices")[-1]
+        return mounted.meta.requests_for("commit_slices")[-1]
 
     mounted.meta.failures["commit_slices"] = errno.EDQUOT
     with pytest.raises(FsError):
         await commit()
     mounted.meta.failures.clear()
     assert (await commit()).reserved_bytes == 2 * UNIT
-    refused, accepted = mounted.meta.asked("commit_slices")
+    refused, accepted = mounted.meta.requests_for("commit_slices")
     assert (refused.pool, refused.reserved_bytes) == (accepted.pool, accepted.reserved_bytes)
     assert (await commit()).reserved_bytes == UNIT  # only one reserved unit is left
     last = await commit()

@@ -122,7 +122,9 @@ async def test_a_client_fetches_the_write_class_once_and_only_if_a_policy_sets_o
 
 
 @pytest.mark.parametrize("site", ["direct", "presigned"], indirect=True)
-async def test_a_class_that_the_store_refuses_loses_no_data(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_write_falls_back_to_the_default_class_if_the_store_refuses_its_class(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
     site.s3.fault = lambda call: "x-amz-storage-class" in call.fields and call.refuse(400, "InvalidStorageClass")
     await site.policy(b"a", f"write={COLD}")
     volume = await site.client()

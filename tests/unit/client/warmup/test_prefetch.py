@@ -67,7 +67,7 @@ class Mount:
     async def cached(self, ino: int = INO) -> int:
         return (await self.warmer.act(CacheAction.CHECK, ino, 0)).cached
 
-    async def quiet(self) -> None:
+    async def wait_for_prefetch(self) -> None:
         """Wait until no prefetch is under way."""
         await until(lambda: len(asyncio.all_tasks()) == 1)
 
@@ -186,7 +186,7 @@ async def test_a_warm_up_reports_a_cache_disk_that_is_out_of_service(
     assert (caught.value.errno, world.store.gets) == (requests.DISK_OUT, [])
 
 
-async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_warm_up_and_prefetch_do_no_disk_io_on_the_event_loop(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     on_loop = []
 
     def watched(name: str, call: Callable[..., object], path: object, *rest: object, **options: object) -> object:
@@ -201,7 +201,7 @@ async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: py
         mount = world.mount()
         await mount.cache.start()
         await mount.read(INO, *SCATTERED)
-        await mount.quiet()
+        await mount.wait_for_prefetch()
         for action in (CacheAction.FETCH, CacheAction.PIN, CacheAction.CHECK, CacheAction.EVICT):
             await mount.warmer.act(action, INO, 0)
             await mount.warmer.sweep()
@@ -237,7 +237,7 @@ async def test_scattered_reads_of_a_model_load_all_of_it_once(world: World) -> N
     await world.write({INO: MODEL})
     mount = world.mount()
     await mount.read(INO, *SCATTERED)
-    await mount.quiet()
+    await mount.wait_for_prefetch()
     assert await mount.cached() == len(MODEL)
     assert sorted(world.whole_gets()) == sorted(world.store.objects)
 
@@ -253,7 +253,7 @@ async def test_model_prefetch_skips_non_models_few_reads_and_oversized_files(
     await world.write({INO: contents})
     mount = world.mount(limit * BLOCK)
     await mount.read(INO, *offsets)
-    await mount.quiet()
+    await mount.wait_for_prefetch()
     assert world.whole_gets() == []
 
 
@@ -264,7 +264,7 @@ async def test_a_paused_prefetch_resumes_at_the_next_miss(world: World, monkeypa
     await mount.read(INO, *SCATTERED)
     await until(lambda: len(world.whole_gets()) >= 7)
     await mount.read(INO, 11 * BLOCK + 1)
-    await mount.quiet()
+    await mount.wait_for_prefetch()
     assert await mount.cached() == len(MODEL)
 
 
@@ -274,7 +274,7 @@ async def test_the_last_close_cancels_the_prefetch(world: World) -> None:
     for offset in SCATTERED:
         mount.learning.missed(mount.open(), offset, BlockRef(99, offset // BLOCK, BLOCK))
     mount.open().close()
-    await mount.quiet()
+    await mount.wait_for_prefetch()
     assert world.store.gets == []
 
 
@@ -287,7 +287,7 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
     mount = world.mount()
     for ino in range(INO, INO + reads):
         await mount.read(ino, 0)
-    await mount.quiet()
+    await mount.wait_for_prefetch()
     assert len(set(world.whole_gets())) == (40 if reads > MISSES_MIN else reads)
 
 
@@ -323,34 +323,35 @@ async def test_only_in_order_reads_soon_start_a_prefetch_in_a_large_directory(
     assert blocks.fetch_maps.called == loads
 
 
-def _survey(count: int) -> DirectorySamples:
-    survey = DirectorySamples(done=bytearray(count), total_bytes=10_000 * count)
-    survey.inodes.extend(range(count))
-    survey.sizes.extend([10_000] * count)
-    return survey
+def _samples(count: int) -> DirectorySamples:
+    samples = DirectorySamples(done=bytearray(count), total_bytes=10_000 * count)
+    samples.inodes.extend(range(count))
+    samples.sizes.extend([10_000] * count)
+    return samples
 
 
-def _misses(survey: DirectorySamples, order: list[int], *, any_order: bool) -> tuple[int, list[int]]:
+def _misses(samples: DirectorySamples, order: list[int], *, any_order: bool) -> tuple[int, list[int]]:
+    """Read the files in `order`. Return the number of misses, and the prefetched files."""
     misses, loaded = 0, []
     for ino in order:
-        if not survey.done[ino]:
+        if not samples.done[ino]:
             misses += 1
-            loaded += survey.window(ino, 1000, any_order=any_order)
+            loaded += samples.window(ino, 1000, any_order=any_order)
     return misses, loaded
 
 
 @pytest.mark.full
 def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
-    misses, loaded = _misses(_survey(50_000), random.Random(0).sample(range(50_000), 50_000), any_order=True)
+    misses, loaded = _misses(_samples(50_000), random.Random(0).sample(range(50_000), 50_000), any_order=True)
     assert misses < 1000
     assert len(loaded) == len(set(loaded))
 
 
 def test_a_data_set_larger_than_the_cache_is_prefetched_only_for_in_order_reads() -> None:
-    assert _misses(_survey(50_000), random.Random(0).sample(range(50_000), 5000), any_order=False) == (5000, [])
-    assert _misses(_survey(50_000), list(range(20_000, 50_000)), any_order=False)[0] < 40
+    assert _misses(_samples(50_000), random.Random(0).sample(range(50_000), 5000), any_order=False) == (5000, [])
+    assert _misses(_samples(50_000), list(range(20_000, 50_000)), any_order=False)[0] < 40
 
 
 def test_slightly_reordered_misses_at_the_start_of_each_pack_count_as_in_order() -> None:
     order = [first + file for first in range(0, 2000, 400) for file in (2, 0, 1)]
-    assert _misses(_survey(50_000), order, any_order=False)[1]
+    assert _misses(_samples(50_000), order, any_order=False)[1]

@@ -101,7 +101,7 @@ def test_the_newest_checkpoints_outlast_a_purge_with_all_their_shards(world: Agi
     assert list(world.due(f"{PURGE}; {LAST_TWO}")) == ["run/log", *oldest]
 
 
-def test_empty_checkpoints_and_those_of_other_users_displace_no_checkpoint(world: AgingWorld) -> None:
+def test_empty_checkpoints_and_those_of_other_users_do_not_count_toward_keep(world: AgingWorld) -> None:
     world.make("c-1", "c-2")
     world.make("c-3", "c-4", uid=7)
     world.make("c-5/", "c-6/", "c-6/f", "c-7", size=0)
@@ -114,7 +114,7 @@ def test_a_hard_link_to_a_checkpoint_does_not_count_as_another_checkpoint(world:
     assert list(world.due(LAST_TWO)) == ["c-1"]
 
 
-def test_files_that_a_rule_leaves_out_displace_no_checkpoint(world: AgingWorld) -> None:
+def test_files_that_do_not_match_a_rule_do_not_count_toward_keep(world: AgingWorld) -> None:
     world.make("c-1", "c-2", "c-3", size=2048)
     world.make("c-3.json", "c-3.log")
     assert list(world.due(f"{LAST_TWO} larger=1K")) == ["c-1"]
@@ -152,7 +152,7 @@ def test_the_last_checkpoint_stays_if_checkpoints_were_moved_out_of_order(world:
 
 @pytest.mark.parametrize("days", [-365, 365])
 @pytest.mark.parametrize("is_corrected", [False, True])
-def test_a_wrong_clock_makes_no_file_old(world: AgingWorld, days: int, is_corrected: bool) -> None:
+def test_a_wrong_clock_does_not_expire_files_early(world: AgingWorld, days: int, is_corrected: bool) -> None:
     world.make("before")
     world.ahead_ns = days * DAY_NS
     assert not world.due(PURGE)

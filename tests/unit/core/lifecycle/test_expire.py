@@ -54,7 +54,7 @@ class Scratch(AgingWorld):
         ]
 
     def errnos(self, *ops: e.Op) -> list[int]:
-        """Apply the operations in one entry."""
+        """Apply the operations in one entry, check the invariants, and return the errnos."""
         results = self.apply(*[Item(0, 0, 0, op) for op in ops])
         assert invariants.check(self.txn) == []
         return [result.errno for result in results]
@@ -249,9 +249,15 @@ def test_fsck_repairs_policies(world: Scratch, damage: str, expected: str) -> No
         "lost": (keys.xattr(top, POLICY), None),
         "text": (keys.xattr(top, POLICY), b"\xff" * len(PURGE)),
     }[damage]
-    world.txn.delete(key) if value is None else world.txn.put(key, value)
+    if value is None:
+        world.txn.delete(key)
+    else:
+        world.txn.put(key, value)
     planned = plan(world.txn)
     assert 61 in {violation.number for violation in planned.found}
     for change in planned.changes:
-        world.txn.delete(change.key) if change.new is None else world.txn.put(change.key, change.new)
+        if change.new is None:
+            world.txn.delete(change.key)
+        else:
+            world.txn.put(change.key, change.new)
     assert (invariants.check(world.txn), reads.getxattr(world.txn, top, POLICY)) == ([], expected.encode())

@@ -98,12 +98,12 @@ def test_a_clone_made_after_the_policy_walk_prevents_the_slices_move() -> None:
         (MIB // 4, f"{COOL}; remove unused=60d", NotMoved.NO_SAVING),
     ],
 )
-def test_a_move_must_save_more_than_it_costs(size: int, policy: str, expected: str) -> None:
+def test_a_storage_class_move_must_save_more_than_it_costs(size: int, policy: str, expected: str) -> None:
     assert Scene(size).outcomes(policy) == {expected}
 
 
 @pytest.mark.parametrize(("name", "days", "reason"), [("STANDARD_IA", 30, NotMoved.TOO_SOON), ("", 10, NotMoved.RECALLED)])
-def test_a_slice_stays_for_a_while_after_a_move_or_a_recall(name: str, days: int, reason: NotMoved) -> None:
+def test_a_slice_keeps_its_storage_class_for_a_while_after_a_move_or_recall(name: str, days: int, reason: NotMoved) -> None:
     (scene := Scene()).change(name)
     scene.wait(days - 1)
     assert scene.outcomes("move=GLACIER unmodified=10d") == {reason}
@@ -126,7 +126,7 @@ def test_a_full_move_plan_rotates_through_all_slices_over_several_passes() -> No
     assert not unplanned
 
 
-def test_a_recall_replaces_a_move_but_not_the_reverse() -> None:
+def test_a_recall_overrides_a_pending_storage_class_move_but_not_the_reverse() -> None:
     scene = Scene()
     assert [scene.begin(name) for name in ("GLACIER", "", "GLACIER")] == [1, 1, 0]
     scene.end("GLACIER")

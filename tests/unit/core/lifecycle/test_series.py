@@ -9,7 +9,7 @@ import pytest
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.lifecycle import due, rules, series, units
-from keelfs.core.lifecycle.series import Kept, Refusal
+from keelfs.core.lifecycle.series import KeepReason, Refusal
 from tests.kit.core.aging_world import AgingWorld
 
 KEEP = "remove name=ckpt-* keep=3"
@@ -28,8 +28,8 @@ class Job(AgingWorld):
         self.wait(1)
         return list(self.due(policy))
 
-    def also_kept(self, policy: str = KEEP) -> Counter[Kept]:
-        kept = Counter[Kept]()
+    def also_kept(self, policy: str = KEEP) -> Counter[KeepReason]:
+        kept = Counter[KeepReason]()
         list(due.due(self.txn, reads.getattr(self.txn, self.root), rules.parse(policy), self.cutoffs(), kept=kept))
         return kept
 
@@ -75,22 +75,22 @@ def test_hourly_checkpoints_that_are_read_are_kept_as_documented(job: Job, polic
         job.do(e.NoteReads((), 0, (job.resolve(f"ckpt-{hour}"),)))
         removed = [job.do(e.Unlink(*job.place(path), e.ROOT)) for path in job.due(policy)]
         counts.append(counts[-1] + 1 - len(removed))
-        assert job.also_kept(policy) == Counter({Kept.READ: max(counts[-1] - 3, 0)})
+        assert job.also_kept(policy) == Counter({KeepReason.READ: max(counts[-1] - 3, 0)})
         job.waited_ns += rules.UNIT_AGE_NS
     assert (max(counts), min(counts[25:])) == (most, 3)
 
 
-def test_results_that_are_added_to_old_checkpoints_displace_no_newer_one(job: Job) -> None:
+def test_adding_files_to_old_checkpoints_does_not_expire_newer_checkpoints(job: Job) -> None:
     job.save(*"1234567")
     job.make(*[f"ckpt-{step}/results" for step in "123"])
     assert job.due_tomorrow() == ["ckpt-4"]
 
 
-def test_a_job_that_keeps_crashing_as_it_saves_displaces_no_complete_checkpoint(job: Job) -> None:
+def test_incomplete_checkpoints_do_not_displace_complete_ones(job: Job) -> None:
     job.save(*"1234")
     job.save(*"5678", shards="a")
     assert job.due_tomorrow() == ["ckpt-1", "ckpt-5"]
-    assert job.also_kept() == {Kept.IN_DOUBT: 3}
+    assert job.also_kept() == {KeepReason.IN_DOUBT: 3}
 
 
 def test_the_last_finished_checkpoint_stays_while_the_next_is_written(job: Job) -> None:
@@ -124,8 +124,8 @@ def test_a_symlink_protects_its_target_checkpoint_from_expiry(job: Job, link: st
     job.make("run/", *[f"run/ckpt-{step}/{name}" for step in "12345" for name in ("", "f")])
     job.inode_of(e.SymLink(*job.place(link), target, e.ROOT))
     assert job.due_tomorrow() == ["run/ckpt-2"]
-    assert job.also_kept() == {Kept.LINKED: 1}
-    assert job.also_kept(f"{KEEP} unused=9d") == {Kept.LINKED: 1, Kept.CHANGED: 1}
+    assert job.also_kept() == {KeepReason.LINKED: 1}
+    assert job.also_kept(f"{KEEP} unused=9d") == {KeepReason.LINKED: 1, KeepReason.CHANGED: 1}
 
 
 #: A name pattern and the paths of one checkpoint, in which # stands for its number.
@@ -161,7 +161,7 @@ def test_the_oldest_checkpoint_expires_whole_in_each_framework_layout(job: Job, 
         ("ckpt-0000#-of-00005", Refusal.NO_SERIES),
     ],
 )
-def test_entries_that_may_be_parts_of_a_checkpoint_are_refused(job: Job, paths: str, reason: Refusal) -> None:
+def test_a_keep_rule_refuses_entries_that_may_be_parts_of_one_checkpoint(job: Job, paths: str, reason: Refusal) -> None:
     job.make(*[path.replace("#", step) for step in "12345" for path in paths.split()])
     assert (job.due_tomorrow(f"remove unused=1h; {KEEP}"), set(job.refusals())) == ([], {reason})
 

@@ -29,7 +29,7 @@ def pages(world: AgingWorld) -> list[bytes]:
     return [key for key, _ in world.txn.scan(keys.USE_PAGE)]
 
 
-def test_a_read_counts_until_the_end_of_its_day(world: AgingWorld) -> None:
+def test_the_use_map_rounds_a_read_up_to_the_end_of_its_day(world: AgingWorld) -> None:
     assert UseMap(world.txn, world.volume).read_ns(world.resolve("a")) == (world.now_ns // DAY_NS + 1) * DAY_NS
     assert list(world.due("remove unused=30d")) == ["c"]
 

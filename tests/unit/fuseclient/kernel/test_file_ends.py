@@ -12,7 +12,7 @@ from keelfs.fuseclient.kernel.file_ends import FileEnds
 from tests.kit.waiting import until
 
 NODE, PAGE = 7, 4096
-LOW, HIGH, LATE = 10 * PAGE, 20 * PAGE, 5 * PAGE  # all beyond the real end. Each is also the pid of its reader
+LOW, HIGH, LATE = 10 * PAGE, 20 * PAGE, 5 * PAGE  # offsets beyond the real end of file, also used as their readers' pids
 
 
 async def test_the_kernel_learns_the_lowest_eof_before_any_other_read_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -323,7 +323,7 @@ def test_a_readdir_reply_encodes_every_entry() -> None:
     assert entries == [(0, item.name, item.ino, item.cookie, item.type) for item in ITEMS]
 
 
-def test_a_listing_with_attributes_references_only_real_entries() -> None:
+def test_readdirplus_references_no_inode_for_dot_entries_or_entries_without_attributes() -> None:
     listing = REPLIES.directory_plus(ITEMS, 4096)
     assert [entry[0] for entry in unpack_listing(listing.body, 128)] == [0, 0, 10, 0, 12]
     assert [inode.ino for _, inode in listing.referenced] == [10, 12]

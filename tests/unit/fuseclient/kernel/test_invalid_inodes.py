@@ -16,36 +16,36 @@ from keelfs.fuseclient.kernel.invalid_inodes import WAKE_MAX_S, InvalidInodes
 def test_no_invalidation_is_omitted_after_a_local_change_until_the_kernel_asks() -> None:
     """The kernel may have processed the reply to the change after the first invalidation."""
     invalid = InvalidInodes()
-    invalid.answered(0, [9], is_change=True)
-    assert [invalid.needs(9, data=False) for _ in range(2)] == [True, True]
-    invalid.asked(9)
-    assert not invalid.needs(9, data=False)
+    invalid.note_answer(0, [9], is_change=True)
+    assert [invalid.must_invalidate(9, data=False) for _ in range(2)] == [True, True]
+    invalid.note_getattr(9)
+    assert not invalid.must_invalidate(9, data=False)
 
 
 def test_many_later_changes_do_not_cause_an_invalidation_to_be_omitted() -> None:
     invalid = InvalidInodes()
-    invalid.answered(0, [9], is_change=True)
-    assert invalid.needs(9, data=False)
-    invalid.answered(0, range(10, 5000), is_change=True)
-    assert invalid.needs(9, data=False)
+    invalid.note_answer(0, [9], is_change=True)
+    assert invalid.must_invalidate(9, data=False)
+    invalid.note_answer(0, range(10, 5000), is_change=True)
+    assert invalid.must_invalidate(9, data=False)
 
 
 @pytest.mark.parametrize("acls", [False, True])
 def test_a_kernel_cache_that_was_refilled_is_invalidated_again(acls: bool) -> None:
     invalid = InvalidInodes()
-    assert invalid.needs(9, data=True)
-    invalid.fills(9, acls=acls)
-    assert invalid.needs(9, data=False) == acls
-    assert invalid.needs(9, data=True)
+    assert invalid.must_invalidate(9, data=True)
+    invalid.note_cache_fill(9, acls=acls)
+    assert invalid.must_invalidate(9, data=False) == acls
+    assert invalid.must_invalidate(9, data=True)
 
 
 def test_a_burst_of_invalidations_waits_once_for_each_caller_concerned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 0.0)
     monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
     invalid = InvalidInodes()
-    invalid.answered(41, [8], is_change=False)
-    invalid.answered(42, [9, 10], is_change=False)
-    assert all(invalid.needs(ino, data=False) for ino in (9, 10))
+    invalid.note_answer(41, [8], is_change=False)
+    invalid.note_answer(42, [9, 10], is_change=False)
+    assert all(invalid.must_invalidate(ino, data=False) for ino in (9, 10))
     wait.assert_called_once_with(42, WAKE_MAX_S)
 
 
@@ -55,20 +55,20 @@ def test_waiting_for_a_starved_caller_takes_only_a_bounded_share_of_the_time(mon
     monkeypatch.setattr(invalid_inodes, "wait_until_run", lambda pid, until_s: times_s.append(until_s))
     invalid = InvalidInodes()
     for _ in range(100):
-        invalid.answered(42, [9], is_change=False)
-        invalid.needs(9, data=False)
+        invalid.note_answer(42, [9], is_change=False)
+        invalid.must_invalidate(9, data=False)
         times_s.append(max(times_s) + 0.09)
     assert max(times_s) == pytest.approx(10, abs=2 * WAKE_MAX_S)
 
 
-def test_a_pause_of_the_mount_does_not_count_as_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_paused_mount_does_not_use_up_its_time_budget_for_waiting_on_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: after a pause of a minute, the mount did not wait for any caller for ten minutes."""
     monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 60.0 * wait.call_count)
     monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
     invalid = InvalidInodes()
     for _ in range(2):
-        invalid.answered(42, [9], is_change=False)
-        invalid.needs(9, data=False)
+        invalid.note_answer(42, [9], is_change=False)
+        invalid.must_invalidate(9, data=False)
     wait.assert_called_with(42, 60 + WAKE_MAX_S)
 
 

@@ -47,14 +47,14 @@ class FakeKernel:
 
     async def ask(self, opcode: int, nodeid: int = 1, body: bytes = b"", **fields: int) -> tuple[int, bytes]:
         """Send a request, and return the error and the body of its reply."""
-        unique = await self.tell(opcode, nodeid, body, **fields)
+        unique = await self.submit(opcode, nodeid, body, **fields)
         reply = await self.reply()
-        length, error, answered = protocol.OUT_HEADER.unpack_from(reply)
+        length, error, reply_unique = protocol.OUT_HEADER.unpack_from(reply)
         assert length == len(reply)
-        assert answered == unique
+        assert reply_unique == unique
         return error, reply[16:]
 
-    async def tell(self, opcode: int, nodeid: int = 1, body: bytes = b"", pid: int = 1, unique: int = 0) -> int:
+    async def submit(self, opcode: int, nodeid: int = 1, body: bytes = b"", pid: int = 1, unique: int = 0) -> int:
         """Send a request without waiting for a reply, and return its `unique` ID."""
         self.unique += 2
         unique = unique or self.unique
@@ -129,7 +129,7 @@ async def test_an_old_kernel_is_refused_with_a_reason() -> None:
 async def test_a_request_waits_for_a_lease_renewal_and_keeps_its_data(kernel: FakeKernel) -> None:
     node = kernel.toy.add(ROOT, b"f", 0o100644, Caller(0, 0, 0))
     kernel.toy.renewal = renewal = asyncio.get_running_loop().create_future()
-    await kernel.tell(Opcode.WRITE, node.ino, protocol.WRITE_IN.pack(node.ino, 0, 4, 0, 0, 0) + b"data")
+    await kernel.submit(Opcode.WRITE, node.ino, protocol.WRITE_IN.pack(node.ino, 0, 4, 0, 0, 0) + b"data")
     await until(lambda: kernel.driver.stats().get("write"), "the request")
     kernel.toy.renewal = None
     await kernel.ask(Opcode.LOOKUP, 1, b"x" * 99 + b"\0")
@@ -213,7 +213,7 @@ async def test_the_file_system_is_notified_of_the_lookup_retry_after_estale(kern
     await kernel.ask(Opcode.LOOKUP, 99, b"nothing\0")
     assert not kernel.toy.calls
     await kernel.ask(Opcode.OPEN, 99, bytes(8))
-    assert [call[0] for call in kernel.toy.calls] == ["open", "looks_again"]
+    assert [call[0] for call in kernel.toy.calls] == ["open", "expect_repeated_lookups"]
 
 
 async def test_forget_lowers_the_lookup_count_and_gets_no_reply(kernel: FakeKernel) -> None:
@@ -221,13 +221,13 @@ async def test_forget_lowers_the_lookup_count_and_gets_no_reply(kernel: FakeKern
     nodeid = struct.unpack_from("<Q", body)[0]
     for _ in range(3):
         await kernel.ask(Opcode.LOOKUP, 1, b"d\0")
-    await kernel.tell(Opcode.FORGET, nodeid, struct.pack("<Q", 3))
+    await kernel.submit(Opcode.FORGET, nodeid, struct.pack("<Q", 3))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.toy.forgotten == []
-    await kernel.tell(Opcode.BATCH_FORGET, 0, struct.pack("<IIQQQQ", 2, 0, nodeid, 1, 4711, 9))
+    await kernel.submit(Opcode.BATCH_FORGET, 0, struct.pack("<IIQQQQ", 2, 0, nodeid, 1, 4711, 9))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.toy.forgotten == [nodeid]
-    await kernel.tell(Opcode.FORGET, nodeid, b"")
+    await kernel.submit(Opcode.FORGET, nodeid, b"")
     await kernel.reply()  # a malformed FORGET gets a reply, which the kernel would ignore
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
 
@@ -252,8 +252,8 @@ async def test_a_hanging_lookup_is_interrupted_when_its_caller_is_killed(
 ) -> None:
     dying: set[int] = set()
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: pid in dying)
-    unique = await kernel.tell(Opcode.LOOKUP, 1, b"hanglookup\0", pid=4242)
-    await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique), unique=unique + 1)
+    unique = await kernel.submit(Opcode.LOOKUP, 1, b"hanglookup\0", pid=4242)
+    await kernel.submit(Opcode.INTERRUPT, 0, struct.pack("<Q", unique), unique=unique + 1)
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.driver.stats()["in_flight"] == 1, "a signal that does not kill changes nothing"
     dying.add(4242)
@@ -270,12 +270,12 @@ async def test_a_killed_caller_still_waits_for_its_change(kernel: FakeKernel, mo
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.mkdir = lambda *_: gate  # type: ignore[method-assign,assignment]
-    unique = await kernel.tell(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"d\0")
-    await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
+    unique = await kernel.submit(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"d\0")
+    await kernel.submit(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     gate.set_result(kernel.toy.getattr(ROOT, None))
-    length, error, answered = protocol.OUT_HEADER.unpack_from(await kernel.reply())
-    assert (length, error, answered) == (144, 0, unique)
+    length, error, reply_unique = protocol.OUT_HEADER.unpack_from(await kernel.reply())
+    assert (length, error, reply_unique) == (144, 0, unique)
 
 
 async def test_a_killed_callers_slow_create_is_abandoned_and_its_file_closed(
@@ -285,8 +285,8 @@ async def test_a_killed_callers_slow_create_is_abandoned_and_its_file_closed(
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.CHANGE_GRACE_S", 0.25)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.create = lambda *_: gate  # type: ignore[method-assign,assignment]
-    unique = await kernel.tell(Opcode.CREATE, 1, struct.pack("<IIII", os.O_WRONLY, 0o644, 0, 0) + b"f\0")
-    await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
+    unique = await kernel.submit(Opcode.CREATE, 1, struct.pack("<IIII", os.O_WRONLY, 0o644, 0, 0) + b"f\0")
+    await kernel.submit(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
     assert protocol.OUT_HEADER.unpack(await kernel.reply()) == (16, -errno.EINTR, unique)
     closed: list[tuple[int, int]] = []
     monkeypatch.setattr(kernel.toy, "release", lambda ino, fh: closed.append((ino, fh)))
@@ -308,7 +308,7 @@ async def test_an_exiting_program_waits_for_its_flush_unless_the_mount_is_cut_of
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.flush = lambda *_: gate  # type: ignore[method-assign,assignment]
     kernel.toy.cut_off = cut_off
-    unique = await kernel.tell(Opcode.FLUSH, 1, bytes(24))
+    unique = await kernel.submit(Opcode.FLUSH, 1, bytes(24))
     if not cut_off:
         await let_pass_async(0.1, "longer than the grace")
         gate.set_result(None)
@@ -325,7 +325,7 @@ async def test_a_killed_direct_reader_is_released_without_o_direct(kernel: FakeK
 
 
 async def test_an_interrupt_for_an_unknown_request_is_ignored(kernel: FakeKernel) -> None:
-    await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", 4711))
+    await kernel.submit(Opcode.INTERRUPT, 0, struct.pack("<Q", 4711))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
 
 
@@ -352,7 +352,7 @@ async def test_a_concurrent_write_interrupts_a_read_that_would_report_a_new_eof(
     ino, read_result = 5, asyncio.get_running_loop().create_future()
     kernel.toy.read, kernel.toy.write = Mock(return_value=read_result), Mock(return_value=5)  # type: ignore[method-assign]
     kernel.driver._notifier.ends.changed(ino, 1 << 20)  # noqa: SLF001
-    unique = await kernel.tell(Opcode.READ, ino, struct.pack("<QQIIQII", 1, 8192, 4096, 0, 0, 0, 0))
+    unique = await kernel.submit(Opcode.READ, ino, struct.pack("<QQIIQII", 1, 8192, 4096, 0, 0, 0, 0))
     other = (Opcode.WRITE, ino, struct.pack("<QQIIQII", 1, 0, 5, 0, 0, 0, 0) + b"hello") if is_written else (Opcode.STATFS,)
     assert (await kernel.ask(*other))[0] == 0
     read_result.set_result([b"the end"])
@@ -365,7 +365,7 @@ async def test_a_request_overtaken_by_a_change_is_retried_once(kernel: FakeKerne
     result = [b"data"] if is_read else await result_of(kernel.toy.getattr(ROOT, None))
     calls = Mock(side_effect=(answers := [asyncio.get_running_loop().create_future() for _ in range(2)]))
     setattr(kernel.toy, "read" if is_read else "getattr", calls)
-    unique = await kernel.tell(opcode, 1, struct.pack("<QQIIQII", 1, 0, 4, 0, 0, 0, 0) if is_read else bytes(16))
+    unique = await kernel.submit(opcode, 1, struct.pack("<QQIIQII", 1, 0, 4, 0, 0, 0, 0) if is_read else bytes(16))
     for count, answer in enumerate(answers, 1):
         await until(lambda: calls.call_count == count)  # noqa: B023
         if is_read:
@@ -398,10 +398,10 @@ async def test_a_cache_filling_request_and_its_reply_each_rearm_the_invalidation
     setattr(kernel.toy, opcode.name.lower().removesuffix("plus"), call := Mock(return_value=answer))
 
     def invalidate_twice() -> list[bool]:
-        return [invalid.needs(ROOT, data=opcode != Opcode.GETXATTR) for _ in range(2)]
+        return [invalid.must_invalidate(ROOT, data=opcode != Opcode.GETXATTR) for _ in range(2)]
 
     invalidate_twice()
-    await kernel.tell(opcode, 1, body)
+    await kernel.submit(opcode, 1, body)
     await until(lambda: call.called)
     assert invalidate_twice() == [True, False]
     answer.set_result(result)
@@ -426,7 +426,7 @@ async def test_a_retained_write_buffer_cannot_expose_the_next_request(kernel: Fa
 async def test_pending_requests_are_cancelled_after_the_grace_period() -> None:
     kernel = FakeKernel()
     await kernel.ask(Opcode.INIT, 0, ALL_FLAGS)
-    await kernel.tell(Opcode.LOOKUP, 1, b"hanglookup\0")
+    await kernel.submit(Opcode.LOOKUP, 1, b"hanglookup\0")
     await kernel.ask(Opcode.STATFS)
     assert kernel.driver.stats()["in_flight"] == 1
     await kernel.close()
@@ -443,8 +443,8 @@ def test_arbitrary_frames_do_not_stop_the_driver(frames: list[tuple[int, bytes]]
         await kernel.ask(Opcode.INIT, 0, ALL_FLAGS)
         for opcode, body in frames:
             if opcode not in (Opcode.DESTROY, Opcode.INIT):
-                await kernel.tell(opcode, 1, body)
-        unique = await kernel.tell(Opcode.STATFS)
+                await kernel.submit(opcode, 1, body)
+        unique = await kernel.submit(Opcode.STATFS)
         while protocol.OUT_HEADER.unpack_from(await kernel.reply())[2] != unique:
             pass
         await kernel.close()
@@ -462,27 +462,27 @@ def test_a_pending_sigkill_is_parsed_from_the_process_status() -> None:
     assert not callers.is_dying(1 << 30)
 
 
-def lk(owner: int, kind: int = 0, type_: int = 1, pid: int = 77) -> bytes:
+def lock_body(owner: int, kind: int = 0, type_: int = 1, pid: int = 77) -> bytes:
     return protocol.LK_IN.pack(3, owner, 5, 2**63 - 1, type_, pid, kind)
 
 
 async def test_setlk_reaches_the_file_system_and_getlk_returns_the_conflicting_lock(kernel: FakeKernel) -> None:
-    assert await kernel.ask(Opcode.SETLK, body=lk(1)) == (0, b"")
+    assert await kernel.ask(Opcode.SETLK, body=lock_body(1)) == (0, b"")
     assert kernel.toy.calls[-1] == ("setlk", 0, 1, 5, 2**63 - 1, False, True)
-    assert (await kernel.ask(Opcode.SETLK, body=lk(2)))[0] == -errno.EAGAIN
-    assert await kernel.ask(Opcode.GETLK, body=lk(2)) == (0, protocol.LK_OUT.pack(5, 2**63 - 1, 1, 77))
-    assert await kernel.ask(Opcode.GETLK, body=lk(1)) == (0, protocol.LK_OUT.pack(5, 2**63 - 1, 2, 77))
-    await kernel.ask(Opcode.SETLK, body=lk(1, protocol.LK_FLOCK))
+    assert (await kernel.ask(Opcode.SETLK, body=lock_body(2)))[0] == -errno.EAGAIN
+    assert await kernel.ask(Opcode.GETLK, body=lock_body(2)) == (0, protocol.LK_OUT.pack(5, 2**63 - 1, 1, 77))
+    assert await kernel.ask(Opcode.GETLK, body=lock_body(1)) == (0, protocol.LK_OUT.pack(5, 2**63 - 1, 2, 77))
+    await kernel.ask(Opcode.SETLK, body=lock_body(1, protocol.LK_FLOCK))
     assert kernel.toy.calls[-1][1] == 1
 
 
 async def test_any_signal_interrupts_a_blocking_lock_request(kernel: FakeKernel) -> None:
     """The caller is the test process itself, which has no fatal signal pending."""
-    await kernel.ask(Opcode.SETLK, body=lk(1))
-    unique = await kernel.tell(Opcode.SETLKW, body=lk(2), pid=os.getpid())
-    await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
-    _, error, answered = protocol.OUT_HEADER.unpack_from(await kernel.reply())
-    assert (error, answered) == (-errno.EINTR, unique)
+    await kernel.ask(Opcode.SETLK, body=lock_body(1))
+    unique = await kernel.submit(Opcode.SETLKW, body=lock_body(2), pid=os.getpid())
+    await kernel.submit(Opcode.INTERRUPT, 0, struct.pack("<Q", unique))
+    _, error, reply_unique = protocol.OUT_HEADER.unpack_from(await kernel.reply())
+    assert (error, reply_unique) == (-errno.EINTR, unique)
 
 
 async def test_open_does_not_disable_flush_for_read_only_files(kernel: FakeKernel) -> None:
@@ -502,7 +502,7 @@ async def test_open_does_not_disable_flush_for_read_only_files(kernel: FakeKerne
     ],
 )
 def test_an_ofd_lock_wait_is_recognized_from_the_callers_system_call(syscall: str, expected: bool | None) -> None:
-    assert callers.parse_locks_open_file(syscall) is expected
+    assert callers.parse_ofd_lock_wait(syscall) is expected
 
 
 @pytest.mark.parametrize(("opcode", "creates"), [(Opcode.OPEN, False), (Opcode.CREATE, True)])
@@ -512,7 +512,7 @@ async def test_an_abandoned_open_clears_the_record_of_a_starting_program(
     port = RouteContext(kernel.toy, kernel.fd)
     port.programs.opened(ROOT, 7, 4242)
     file = Opened(7)
-    unseen.succeeded(port, opcode, ROOT, (kernel.toy.getattr(ROOT, None), file) if creates else file)
+    unseen.close_opened(port, opcode, ROOT, (kernel.toy.getattr(ROOT, None), file) if creates else file)
     assert not port.programs
 
 

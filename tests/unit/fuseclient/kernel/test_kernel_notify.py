@@ -133,7 +133,9 @@ def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
     assert listener.dentries.get(9, b"a") is not None
 
 
-def test_a_gate_closes_before_the_listing_is_dropped(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attribute_invalidation_does_not_wait_for_the_queued_drop_of_a_listing(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     listener.notifier.start(expires_names=True)
     monkeypatch.setattr(listener.notifier.pages, "put", Mock())
     listener.notifier.invalidate_entry(9, b"unknown")
@@ -192,7 +194,7 @@ def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: L
     """Regression: a READ that began between an early drop of pages and the invalidation seemed safe, and returned zeros."""
     listener.notifier.start(expires_names=True)
     for _ in range(100):
-        listener.notifier.invalid.answered(0, [10], is_change=False)
+        listener.notifier.invalid.note_answer(0, [10], is_change=False)
         listener.notifier.invalidate_inode(10, data=False, old_size=1)
         assert listener.messages(2) == [notify.inval_inode(10, data=False), notify.inval_inode(10, data=True)]
 
@@ -242,7 +244,7 @@ def test_the_dentry_table_shrinks_when_the_kernel_evicts_inodes(listener: Listen
     many = range(1000, 50_000)
     listener.nodes.add_all(many)
     listener.dentries.add(10, [(b"%d" % ino, attr(ino)) for ino in many], 3600)
-    listener.dentries.forgot(len(listener.nodes.forget((ino, 1) for ino in many)))
+    listener.dentries.note_evicted(len(listener.nodes.forget((ino, 1) for ino in many)))
     assert len(listener.dentries) == 4
 
 

@@ -150,5 +150,5 @@ def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path
         stack.enter_context(mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "no descriptors")))
         began_s = time.monotonic()
         holder._wait(0)  # noqa: SLF001
-        mounter._give(spare, 0, 0)  # noqa: SLF001
+        mounter._send_fd_if_requested(spare, 0, 0)  # noqa: SLF001
         assert time.monotonic() - began_s >= descriptors.ACCEPT_PAUSE_S

@@ -58,7 +58,7 @@ def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: b
     assert reopen().top.changes.loss_slot is not None
 
 
-async def test_a_successor_refuses_a_hidden_callers_truncation_only_after_a_failed_write(reopen: Reopen) -> None:
+async def test_a_successor_refuses_truncation_by_an_unknown_pid_only_after_a_failed_write(reopen: Reopen) -> None:
     reopen().truncations().write_failed(2, 7)
     await reopen().truncations().check(2, 8, pid=0)
     with pytest.raises(FsError):
@@ -94,7 +94,9 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     assert parent == attr_of(5)
 
 
-def test_notes_of_inode_volumes_are_bounded_and_keep_the_inodes_in_use(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_notes_that_map_inodes_to_volumes_are_bounded_and_keep_inodes_in_use(
+    reopen: Reopen, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.fuseclient.takeover.tree.HOMES_MAX", 16)
     opened, referenced, shown_again, *others = inodes = range(1024, 100 * 1024, 1024)
     tree = tree_of(reopen())

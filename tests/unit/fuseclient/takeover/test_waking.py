@@ -16,7 +16,7 @@ from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.records import VolumeRecords, open_records
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
-from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 
@@ -79,7 +79,7 @@ async def test_a_successor_drops_the_write_handles_of_a_session_that_lost_change
     reading, writing = 0x100, 0x202
     async with serving(tmp_path / "server") as source, worker(tmp_path, source, continues=False) as (records, first):
         await first.attach()
-        copied(source, tmp_path / "mirror")
+        create_mirror_data(source, tmp_path / "mirror")
         await first.meta.change(pb.Request(mkdir=pb.MkDir(parent=first.meta.root, name=b"lost")))
         records.opened(INO, reading, 0)
         records.opened(INO, writing, 0)

@@ -16,12 +16,12 @@ async def test_a_writer_waits_for_the_running_flush_and_not_for_later_ones() -> 
     flushes = iter((first, second))
     writes.store = lambda: next(flushes).wait()
     async with writes.storing, BackgroundTasks() as writers:
-        assert writes.grown(2000) is None
-        waiting = writes.grown(2000)
+        assert writes.account_for(2000) is None
+        waiting = writes.account_for(2000)
         assert waiting is not None
         writer = writers.add(asyncio.ensure_future(waiting))
         [flush] = writes.storing
-        flush.add_done_callback(lambda _: writes.grown(2000))  # another writer is faster
+        flush.add_done_callback(lambda _: writes.account_for(2000))  # another writer is faster
         first.set()
         await asyncio.wait_for(writer, 10)
         assert writes.storing.is_busy
@@ -31,7 +31,7 @@ async def test_a_user_with_few_records_does_not_wait_for_the_flush_of_another() 
     writes = RecordedWrites(Mock(), Mock(), WriteSpace((), limit=10_000))
     writes.store = asyncio.Event().wait
     async with writes.storing:
-        writes.grown(20_000)
+        writes.account_for(20_000)
         before = USER.set(4001)
-        assert writes.grown(100) is None
+        assert writes.account_for(100) is None
         USER.reset(before)

@@ -62,7 +62,7 @@ class Intruder:
         return self.end
 
     @property
-    def proof(self) -> dict[str, Any]:
+    def resume_fields(self) -> dict[str, Any]:
         """The fields of an Attach that resumes this session."""
         return {"session": self.attached.session, "secret": self.attached.secret}
 

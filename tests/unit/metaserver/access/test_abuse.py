@@ -19,7 +19,7 @@ from tests.kit.budget import Budget
 from tests.kit.servers.granted import secured
 from tests.kit.servers.samples import other_requests, requests_about, sample
 from tests.unit.metaserver.access.neighbourhood import AS_USER, Scene
-from tests.unit.metaserver.admin_calls import changes, line
+from tests.unit.metaserver.admin_calls import admin_connection, changes
 
 NUMBERS = [0, 1, 2, 3, 4, 8, 16, 32, 255, 4096, -1, *(2**power - less for power in (26, 31, 32, 57, 63, 64) for less in (0, 1))]
 NAMES = [b"", b".", b"..", b"file", b"dir", b"x" * 600, b"\xff" * 255, b"\0", b"system.posix_acl_access", b"keel.rsize"]
@@ -66,7 +66,7 @@ async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(
 
 
 async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path: Path) -> None:
-    async with secured(tmp_path) as site, line(site.admin) as admin:
+    async with secured(tmp_path) as site, admin_connection(site.admin) as admin:
         scene = await Scene().build(site)
         after = site.server.store.index_applied
         await scene.admin.create(b"evil", scene.own.dir)
@@ -75,7 +75,11 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
 
 
 async def test_a_read_only_mirror_cannot_overwrite_a_position_or_claim_admin_limits(tmp_path: Path) -> None:
-    async with secured(tmp_path, sessions_max=4) as site, line(site.client("good")) as good, line(site.client("bad")) as bad:
+    async with (
+        secured(tmp_path, sessions_max=4) as site,
+        admin_connection(site.client("good")) as good,
+        admin_connection(site.client("bad")) as bad,
+    ):
         scene = await Scene().build(site)
         await site.grant("good", Role.MIRROR)
         await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)

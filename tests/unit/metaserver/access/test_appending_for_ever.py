@@ -68,14 +68,14 @@ class Log:
         self.stack.push_async_callback(path.close)
         return path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr))
 
-    async def number(self) -> int:
+    async def allocate_checkable_slice(self) -> int:
         """Allocate a slice number that is valid for a copy that the leader checks."""
         first = (await self.eve.change(allocate_ids=pb.AllocateIds(kind=2, count=4096))).first_id
         return next(filter(is_checkable, range(first, first + 4096)))
 
     async def copy(self, data: bytes, number: int = 0) -> pb.CompactChunk:
         """Upload `data`, and describe a compaction that replaces the whole file by it."""
-        number, chunk = number or await self.number(), await self.service.read_with_owners(self.ino, 0)
+        number, chunk = number or await self.allocate_checkable_slice(), await self.service.read_with_owners(self.ino, 0)
         self.store.put(
             self.names.key(number, 0, len(data)), [block.encode(data, block.BlockId(self.uuid, number, 0, len(data)))]
         )
@@ -128,7 +128,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
         assert (await eve.read(check_copy=check_of(forged))).errno == errno.EPERM
         forged.proof = proof
         assert (await eve.change(compact_chunk=forged)).errno == errno.EAGAIN
-    forged.slice = await log.number()  # has no object
+    forged.slice = await log.allocate_checkable_slice()  # has no object
     assert (await eve.read(check_copy=check_of(forged))).errno == errno.ENODATA
     honest.proof = proof
     assert (await eve.change(compact_chunk=honest)).affected == 2
@@ -140,7 +140,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
 @pytest.mark.full
 async def test_the_leader_refuses_a_copy_that_could_differ_in_a_second_store(log: Log, tmp_path: Path) -> None:
     await append(await log.opened(), [data := os.urandom(500)])
-    ordinary, early = await log.copy(data, await log.number() ^ 1), await log.copy(data)
+    ordinary, early = await log.copy(data, await log.allocate_checkable_slice() ^ 1), await log.copy(data)
     assert (await log.eve.read(check_copy=check_of(ordinary))).errno == errno.EPERM  # a mirror would sign its upload
     (tmp_path / "new").mkdir()
     await log.site.apply(SetVolume(1, json.dumps({"store": f"file://{tmp_path}/new", "far_store": log.store.url})))

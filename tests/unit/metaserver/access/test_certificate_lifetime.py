@@ -65,7 +65,7 @@ async def status(site: Site) -> Any:
 async def run_check(watch: CertificateWatch, later_s: float = 0) -> str:
     """Run the watch's check as if `later_s` seconds had passed, and return its log output."""
     with capture_logs() as lines:
-        await watch.look(time.time() + later_s)
+        await watch.check(time.time() + later_s)
     return str(lines)
 
 

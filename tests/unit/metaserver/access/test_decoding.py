@@ -39,7 +39,7 @@ from keelfs.raft.peer import peer_wire
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.stream_peer import channel
 from tests.unit.metaserver.access.intruder import intrude
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 
 ROOT = Path(__file__).parents[4]
 MANY = decoding.FIELDS_MAX + 1
@@ -322,7 +322,7 @@ async def test_the_admin_port_limits_fields_and_refuses_compression(site: Site) 
             await call(UNKNOWN * MANY)
         with pytest.raises(grpc.aio.AioRpcError, match=r"(?i)compression"):
             await call(field(2047, bytes(1 << 20)), compression=grpc.Compression.Gzip)
-    async with line(site.admin) as admin:
+    async with admin_connection(site.admin) as admin:
         await admin.ok("Admin.Status")
 
 
@@ -344,10 +344,8 @@ def test_the_peer_port_refuses_too_many_fields() -> None:
 
 @pytest.mark.full
 async def test_a_proxy_link_limits_fields_and_its_sender_stays_below_the_limit() -> None:
-    transport, proxy_link = (
-        Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0}),
-        link.ProxyLink(pytest.fail),
-    )
+    transport = Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0})
+    proxy_link = link.ProxyLink(pytest.fail)
     proxy_link.connection_made(transport)
     for _ in range(10_000):
         proxy_link.send(confirm=link_pb2.Empty())

@@ -24,7 +24,7 @@ from tests.kit.servers.lone_node import LoneNode
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.intruder import intrude
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 
 pytestmark = pytest.mark.full
 
@@ -72,7 +72,7 @@ async def test_an_inline_slice_with_unused_bytes_is_refused(site: Site) -> None:
 
 async def test_a_revocation_takes_effect_when_the_log_is_full(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
-    async with line(site.admin) as admin, intrude(site, "eve") as eve:
+    async with admin_connection(site.admin) as admin, intrude(site, "eve") as eve:
         with monkeypatch.context() as patched:
             patched.setattr(log_of(site), "submit", lambda _payload, _hint, done: call_soon(done, log_full))
             assert "in effect at this leader" in (await admin("Admin.RevokeGrant", name="eve")).text
@@ -95,10 +95,8 @@ async def test_anonymous_pending_connections_evict_only_each_other(tmp_path: Pat
     server.verify_mode = ssl.CERT_OPTIONAL
     anonymous, named = (ssl.create_default_context(cafile=tmp_path / "ca.crt") for _ in range(2))
     named.load_cert_chain(tmp_path / "bob.crt", tmp_path / "bob.key")
-    listener, first = (
-        FramedListener(LoneNode(lambda: STARTING), pytest.fail, lambda: server, limits),
-        MAGIC + framed(bytes(20_000)),
-    )
+    listener = FramedListener(LoneNode(lambda: STARTING), pytest.fail, lambda: server, limits)
+    first = MAGIC + framed(bytes(20_000))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(listener.close, 0.0)
         address = await listener.start("127.0.0.1", 0)

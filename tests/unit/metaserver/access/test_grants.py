@@ -85,7 +85,7 @@ def test_an_invalid_grant_is_not_stored(wrong: dict[str, Any]) -> None:
 
 def test_revoking_the_first_admin_leaves_only_the_grants_of_nodes() -> None:
     store = store_with()
-    assert list(grant_table.every(store)) == [grant_table.FIRST_ADMIN]
+    assert list(grant_table.all_grants(store)) == [grant_table.FIRST_ADMIN]
     assert apply(store, ops.RevokeGrant("admin")).count == 1
     policy = Policy(store, ServerConfig(Path()), NodeTime(int), lambda: ["n1"])
     assert [name for name in ("admin", "n1", "node:n1", "node:n2", "") if policy.grants(RemoteCaller(name))] == ["node:n1"]
@@ -94,7 +94,7 @@ def test_revoking_the_first_admin_leaves_only_the_grants_of_nodes() -> None:
 def test_a_damaged_grant_record_allows_nothing() -> None:
     store = store_with()
     store.put(keys.grants("admin"), b"\x01{")
-    assert list(grant_table.every(store)) == []
+    assert list(grant_table.all_grants(store)) == []
 
 
 def test_the_grant_with_the_longest_path_applies() -> None:

@@ -33,7 +33,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import mkdir
 from tests.kit.servers.stream_peer import Peer, channel, ino_of
-from tests.unit.metaserver.access.token_site import live, survey
+from tests.unit.metaserver.access.token_site import live_session, survey
 
 
 @pytest.fixture
@@ -52,7 +52,10 @@ async def until(condition: Callable[[], Any]) -> None:
 
 def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -> Stream:
     """Hand a frame to the leader within this step of the event loop."""
-    session, frame = live(site, peer), pb.ClientFrame(requests=[request.SerializeToString() for request in requests], **fields)
+    session, frame = (
+        live_session(site, peer),
+        pb.ClientFrame(requests=[request.SerializeToString() for request in requests], **fields),
+    )
     site.server.leader_state.stream_handler.take(session, session.stream, frame.SerializeToString())
     return session.stream
 
@@ -82,10 +85,10 @@ async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> No
 async def test_a_request_flood_is_throttled_but_lease_renewals_are_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     flooder, victim = await site.mounted("flooder"), await site.mounted("victim")
     ticks = itertools.count()
-    session = live(site, flooder)
+    session = live_session(site, flooder)
     stream = session.stream
     stream.lane.share.clock = lambda: session.last_contact_s + next(ticks) * SHARED.turn_s / 4
-    stream.barrier = live(site, victim).stream.barrier = None  # so that reads wait only for their turns
+    stream.barrier = live_session(site, victim).stream.barrier = None  # so that reads wait only for their turns
     renewing: list[Stream] = []
     monkeypatch.setattr(Renewals, "ask", renewing.append)
     flood = [pb.Request(id=number, getattr=pb.GetAttr(ino=flooder.root)) for number in range(2000)]
@@ -116,9 +119,9 @@ async def test_a_retry_that_the_guard_refuses_gets_the_outcome_of_the_original(s
     fields.update(parent=home, name=b"new")
     first = pb.Request(id=1, seq=1, **change)
     fields["parent"] = admin.root  # outside the grant
-    share = live(site, eve).stream.lane.share
+    share = live_session(site, eve).stream.lane.share
     await until(lambda: not share.is_due)
-    share.clock = lambda: live(site, eve).last_contact_s  # one turn is enough for the frame
+    share.clock = lambda: live_session(site, eve).last_contact_s  # one turn is enough for the frame
     stream = deliver(site, eve, [first, *(pb.Request(id=number, seq=1, **change) for number in (2, 3))])
     assert (stream.in_flight, list(stream.frame.responses)) == (3, [])
     if first_is == "given up":
@@ -135,10 +138,10 @@ async def test_a_retry_that_the_guard_refuses_gets_the_outcome_of_the_original(s
 @pytest.mark.full
 async def test_one_frame_cannot_fill_the_write_queue_or_the_reply_buffer(site: Site) -> None:
     flooder, _ = await site.mounted("flooder"), await site.mounted("victim")
-    share = live(site, flooder).stream.lane.share
+    share = live_session(site, flooder).stream.lane.share
     assert share.allowance == SHARED
     share.allowance = SHARED._replace(turn_s=1000)
-    live(site, flooder).stream.lane.throttle.changes_max = 1000  # as after its slow start
+    live_session(site, flooder).stream.lane.throttle.changes_max = 1000  # as after its slow start
     await until(lambda: not share.is_due)
     journal = [
         pb.Request(seq=number, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % number)) for number in range(1, 301)
@@ -151,7 +154,7 @@ async def test_one_frame_cannot_fill_the_write_queue_or_the_reply_buffer(site: S
     assert not (await flooder.lookup(b"300")).errno
     assert not (await flooder.change(seq=302, setxattr=pb.SetXattr(value=bytes(60_000), **attribute))).errno
     await until(lambda: not share.is_due)
-    live(site, flooder).stream.barrier = None  # so that the reads are answered within `deliver`
+    live_session(site, flooder).stream.barrier = None  # so that the reads are answered within `deliver`
     stream = deliver(site, flooder, [pb.Request(getxattr=pb.GetXattr(**attribute))] * 200)
     assert BACKLOG_PAUSE_BYTES <= stream.backlog_bytes < 2 * BACKLOG_PAUSE_BYTES
     assert not (await flooder.lookup(b"f")).errno
@@ -172,9 +175,9 @@ async def test_a_grants_session_limit_is_enforced_across_a_restart(tmp_path: Pat
         monkeypatch.setattr(sessions, "IDLE_S", 0)
         with pytest.raises(Disconnected, match="limit of 2"):
             await site.client("two").peer(diagnostic=True)
-        assert live(site, first) is not None
+        assert live_session(site, first) is not None
         assert await attach_many(site, "two", 1)
-        assert live(site, first) is None
+        assert live_session(site, first) is None
         assert not await attach_many(site, "two", 1)
 
 
@@ -244,7 +247,7 @@ async def test_open_file_and_lock_limits_span_all_sessions_of_an_identity(site: 
     assert not (await first.change(at_ns=1, create=pb.Create(parent=first.root, name=b"journal"))).errno
     monkeypatch.setattr(budgets, "OPEN_FENCED", 4)
     await survey(site)
-    await until(lambda: live(site, first) is None)
+    await until(lambda: live_session(site, first) is None)
     await survey(site)
     assert not (await second.create(b"again")).errno
 
@@ -256,7 +259,7 @@ async def test_only_the_largest_streams_are_cut_back_when_an_identity_exceeds_a_
     await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
     await modest.lookup(b"none")
     monkeypatch.setattr(budgets, "WATCHES_MAX", 2)
-    live(site, backlogged).stream.lane.buffer(2 * turns.MEMORY_MAX)
+    live_session(site, backlogged).stream.lane.buffer(2 * turns.MEMORY_MAX)
     await survey(site)
     assert (await backlogged.ending())[2] == OVERFULL.detail
     await watching.until(lambda: any(note.HasField("watch_ended") for note in watching.notes))
@@ -315,8 +318,8 @@ async def test_a_diagnostic_attach_evicts_no_session_from_a_full_server(
         await site.admin.make_volume()
         cut_off = await site.admin.peer()
         await site.admin.close_peers()
-        await until(lambda: live(site, cut_off).stream is None)
+        await until(lambda: live_session(site, cut_off).stream is None)
         with pytest.raises(Disconnected, match="which is the limit"):
             await site.admin.peer(diagnostic=True)
         await site.admin.peer()
-        assert live(site, cut_off) is None
+        assert live_session(site, cut_off) is None

@@ -16,7 +16,7 @@ from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from tests.kit.real.served_dashboard import token_of
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
-from tests.unit.metaserver.admin_calls import METHODS, is_denied, line, outcome_of
+from tests.unit.metaserver.admin_calls import METHODS, admin_connection, is_denied, outcome_of
 
 VOL = {"volume": "vol"}
 
@@ -31,7 +31,7 @@ async def site(tmp_path):
 
 @asynccontextmanager
 async def visiting(site, name, *, through="ops", address="10.1.2.3", actions=False):
-    async with line(site.client(through)) as call:
+    async with admin_connection(site.client(through)) as call:
         call.metadata = ((ADDRESS_KEY, address), (LOGIN_KEY, token_of(site.certs, name, actions=actions)))
         yield call
 
@@ -70,7 +70,7 @@ async def test_a_visitors_call_requires_both_a_login_and_an_authorized_dashboard
     for through in ("team", "far", "nobody"):
         async with visiting(site, "admin", through=through) as call:
             assert is_denied(await call("Admin.Status"))
-    async with line(site.admin) as call:
+    async with admin_connection(site.admin) as call:
         call.metadata = ((ADDRESS_KEY, "10.1.2.3"),)
         assert is_denied(await call("Admin.Status"))
     with pytest.raises(Denied, match="another service"):
@@ -99,9 +99,9 @@ async def test_dashboard_calls_neither_wait_for_leaseholders_nor_list_sessions(s
     await site.admin.peer()
     lease_waits = []
     monkeypatch.setattr(
-        site.server.leader_state.leases, "answered", lambda targets: asyncio.sleep(0, lease_waits.append(targets))
+        site.server.leader_state.leases, "await_recalls", lambda targets: asyncio.sleep(0, lease_waits.append(targets))
     )
-    async with visiting(site, "admin") as call, line(site.admin) as direct:
+    async with visiting(site, "admin") as call, admin_connection(site.admin) as direct:
         for method in call_rules.VISITS:
             fields = {field.name for field in METHODS[method].input_type.fields}
             await call.ok(method, **{name: value for name, value in (VOL | {"once": True}).items() if name in fields})
@@ -116,7 +116,7 @@ async def test_a_dashboard_summary_reads_only_part_of_a_huge_directory(site, mon
     peer = await site.admin.peer()
     for number in range(10):
         await mkdir(peer, peer.root, b"d%d" % number)
-    async with visiting(site, "admin") as call, line(site.admin) as direct:
+    async with visiting(site, "admin") as call, admin_connection(site.admin) as direct:
         whole, part = [await caller.ok("Admin.Summary", **VOL, depth=1, entries=100) for caller in (direct, call)]
     assert (whole.partial, len(whole.nodes)) == (False, 11)
     assert (part.partial, len(part.nodes), part.nodes[-1].type, part.nodes[-1].dirs) == (True, 6, 0, 6)
@@ -126,7 +126,7 @@ async def test_recent_trash_is_paged_and_lists_the_roots_of_removed_trees(site, 
     monkeypatch.setattr(recent_trash, "READ_MAX", 4)
     monkeypatch.setattr(recent_trash, "_STEP", 3)
     peer = await site.admin.peer()
-    async with line(site.admin) as call:
+    async with admin_connection(site.admin) as call:
         await call.ok("Admin.SetVolume", name="vol", settings_json='{"trash_days": 1}')
         tree = await mkdir(peer, peer.root, b"tree")
         removed = [(peer.root, b"first"), *((tree, b"Leaf%d" % number) for number in range(9))]

@@ -16,11 +16,11 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.servers.granted import Site, secured
-from tests.kit.servers.mirrored import copied, equal
+from tests.kit.servers.mirrored import create_mirror_data, equal
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.token_site import LIMIT, signed
-from tests.unit.metaserver.admin_calls import Failure, is_denied, line, token_line
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token
+from tests.unit.metaserver.admin_calls import Failure, admin_connection, is_denied, token_connection
 
 pytestmark = pytest.mark.full
 
@@ -31,7 +31,7 @@ async def mirrored(directory, mode=Mode.READ_WRITE):
         await source.admin.make_volume()
         await source.grant("node:m1", Role.MIRROR, mode=mode)
         make_node(source.certs, "m1", ["127.0.0.1"])
-        copied(source.admin, directory / "mirror")
+        create_mirror_data(source.admin, directory / "mirror")
         async with serving(directory / "mirror", volume=False, tls=TlsFiles.of(source.certs, "m1")) as harness:
             copy = Site(harness, source.certs)
             await until(lambda: grant_table.of_name(copy.server.store, "node:server"), "the grant of the source's node")
@@ -42,7 +42,11 @@ async def mirrored(directory, mode=Mode.READ_WRITE):
 
 
 async def test_a_mount_at_a_mirror_is_confined_and_is_closed_when_its_grant_is_revoked(tmp_path):
-    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source, line(copy.admin) as at_mirror:
+    async with (
+        mirrored(tmp_path) as (source, copy),
+        admin_connection(source.admin) as at_source,
+        admin_connection(copy.admin) as at_mirror,
+    ):
         root = await source.admin.peer()
         await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))
         await source.grant("bob", path=b"own")
@@ -63,13 +67,13 @@ async def test_a_mount_at_a_mirror_is_confined_and_is_closed_when_its_grant_is_r
 
 
 async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_it(tmp_path):
-    async with mirrored(tmp_path) as (source, copy), line(source.admin) as admin:
+    async with mirrored(tmp_path) as (source, copy), admin_connection(source.admin) as admin:
         await admin.ok("Meta.MkDir", volume="vol", path="team")
         outside = (await admin.ok("Meta.MkDir", volume="vol", path="other")).attributes.inode
         await equal(source, copy)
         await until(lambda: not copy.server.leader_state.follower.source_report.trouble)
-        token = signed(source.certs, "admin", limit=LIMIT | {"name": "admin"})
-        async with token_line(copy.admin.admin, source.certs, token) as call:
+        token = signed_token(source.certs, "admin", limit=LIMIT | {"name": "admin"})
+        async with token_connection(copy.admin.admin, source.certs, token) as call:
             await call.ok("Meta.MkDir", volume="vol", path="team/new", request_id="1")
             await call.ok("Meta.GetAttr", volume="vol", path="team/new")
             await call.ok("Admin.GetQuota", volume="vol", path=b"team")
@@ -85,7 +89,7 @@ async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_i
 
 
 async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
-    async with mirrored(tmp_path, Mode.READ_ONLY) as (source, copy), line(copy.admin) as at_mirror:
+    async with mirrored(tmp_path, Mode.READ_ONLY) as (source, copy), admin_connection(copy.admin) as at_mirror:
         failure = await at_mirror("Mirror.Promote")
         assert isinstance(failure, Failure)
         assert "read-only" in failure.text
@@ -99,7 +103,7 @@ async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
 
 @pytest.mark.parametrize("read_only", ["node:m1", "node:server"])
 async def test_a_switchover_needs_read_write_grants_for_the_nodes_of_both_sites(tmp_path, read_only):
-    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
+    async with mirrored(tmp_path) as (source, copy), admin_connection(source.admin) as at_source:
         await source.grant(read_only, Role.MIRROR, mode=Mode.READ_ONLY)
         assert [grant.mode for grant in grant_table.of_name(source.server.store, read_only)] == [Mode.READ_ONLY]
         failure = await at_source("Mirror.HandOver", cluster=copy.server.cluster_id, store="file:///tmp/east")
@@ -107,11 +111,11 @@ async def test_a_switchover_needs_read_write_grants_for_the_nodes_of_both_sites(
 
 
 async def test_revoking_a_token_closes_its_sessions_at_a_mirror(tmp_path):
-    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
+    async with mirrored(tmp_path) as (source, copy), admin_connection(source.admin) as at_source:
         await source.grant("team")
         await equal(source, copy)
         team = copy.client("team")
-        token = signed(source.certs, limit=LIMIT | {"path": ""})
+        token = signed_token(source.certs, limit=LIMIT | {"path": ""})
         peer = await team.peer(token=token)
         await at_source.ok("Admin.RevokeToken", token=token)
         await peer.ending()

@@ -78,12 +78,8 @@ async def test_each_mode_gets_the_admins_result_or_a_refusal_without_effect(tmp_
             async with intrude(site, mode.value, subdir=b"home") as client:
                 mode_outcomes = await outcomes(site, admin, client, home)
             for label, outcome in mode_outcomes.items():
-                assert outcome in (
-                    [(code, False) for code in refusals] if label in REFUSED[mode] else [admin_outcomes[label]]
-                ), (
-                    mode,
-                    label,
-                )
+                expected = [(code, False) for code in refusals] if label in REFUSED[mode] else [admin_outcomes[label]]
+                assert outcome in expected, (mode, label)
 
 
 @pytest.mark.full
@@ -103,10 +99,8 @@ async def test_two_append_only_writes_at_the_same_offset_cannot_overwrite_each_o
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         client = await site.mounted("eve", mode=Mode.APPEND_ONLY)
-        file, number = (
-            ino_of(await client.create(b"f")),
-            (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id,
-        )
+        file = ino_of(await client.create(b"f"))
+        number = (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id
         replies = await client.ask(
             [pb.Request(seq=10 + index, commit_slices=write(file, number + index, b"abc")) for index in range(2)]
         )

@@ -21,7 +21,7 @@ from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
 from tests.unit.metaserver.access.intruder import intrude
 from tests.unit.metaserver.access.neighbourhood import LEASES, MIB, Scene, Street, journal, lease, recalls
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 
 HOUR_NS = 3600 * 10**9
 
@@ -91,9 +91,7 @@ async def test_a_journal_cannot_use_the_user_quota_that_another_tenant_reserved(
 
 @pytest.mark.full
 async def test_a_journal_is_accepted_after_the_first_user_quota_is_set(street: Street) -> None:
-    """Regression: the lease was granted after the admin call had given up, so the mount had reserved no headroom
-    for any owner.
-    """
+    """Regression: the lease was granted after the admin call had given up, so the mount had reserved no per-owner headroom."""
     await lease(street.bob)
     await street.site.apply(ops.SetQuota(street.admin.attached.volume_id, ops.QUOTA_USER, 7, Limits(bytes=500 * MIB)))
     await street.assert_bob_can_write()
@@ -120,7 +118,7 @@ async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(stre
     changes = {90 + index: pb.Fallocate(ino=street.own.file, offset=index * half, length=half) for index in range(2)}
     ino_of(await journal(street.hostile, changes[90], seq=90))
     assert await recalls(street.hostile) == [EVERYTHING]
-    async with street.eve(**LEASES, **street.hostile.proof) as reconnected:
+    async with street.eve(**LEASES, **street.hostile.resume_fields) as reconnected:
         for seq, change in changes.items():
             ino_of(await journal(reconnected, change, seq=seq))
 
@@ -132,7 +130,7 @@ async def test_a_journal_survives_a_restart(tmp_path: Path) -> None:
         async with scene.eve(**LEASES) as first:
             await lease(first)
             applied_index = site.server.store.index_applied
-    async with secured(tmp_path) as scene.site, scene.eve(**LEASES, **first.proof) as reconnected:
+    async with secured(tmp_path) as scene.site, scene.eve(**LEASES, **first.resume_fields) as reconnected:
         ino_of(await journal(reconnected, pb.Fallocate(ino=scene.own.file, length=10 * WINDOW_BYTES), seen=applied_index))
 
 
@@ -159,10 +157,8 @@ async def test_a_quota_also_limits_unlinked_open_files(street: Street) -> None:
     for ino in files:
         assert (await eve.ask(pb.Fallocate(ino=ino, length=2 * MIB))).errno == errno.EDQUOT
         answers = [await eve.ask(pb.Fallocate(ino=ino, offset=index * MIB, length=MIB)) for index in range(3)]
-        assert [answer.errno for answer in answers[::2]] == [
-            0,
-            errno.EDQUOT,
-        ]  # the second depends on the directory's other files
+        # The second answer depends on the directory's other files.
+        assert [answer.errno for answer in answers[::2]] == [0, errno.EDQUOT]
         ino_of(await eve.ask(pb.Fallocate(ino=ino, mode=3, length=9 * MIB)))  # punches a hole
 
 
@@ -170,7 +166,7 @@ async def test_a_quota_also_limits_unlinked_open_files(street: Street) -> None:
 
 
 @pytest.mark.full
-async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
+async def test_a_backdated_change_does_not_shorten_trash_retention_or_the_delete_delay(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
     steady_ns = machine.last_time(store)
     number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
@@ -181,7 +177,10 @@ async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: 
         pb.Unlink(parent=street.own.top, name=b"file"),
     ):
         ino_of(await eve.ask(change, at_ns=now_ns - 23 * HOUR_NS))
-    assert [len(trash.due(store, eve.attached.volume_id, steady_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
+    assert [len(trash.expired_hours(store, eve.attached.volume_id, steady_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [
+        0,
+        1,
+    ]
     assert [deletion.queued_ns >= steady_ns for deletion in reads.pending_deletions(store)] == [True]
 
 
@@ -194,7 +193,7 @@ async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Stre
     await street.site.grant("eve", path=b"home", quotas=True)
     await lease(street.bob)
     place = {"volume": "vol", "path": b"home/dir"}
-    async with intrude(street.site, "admin", **LEASES) as holder, line(street.site.client("eve")) as eve:
+    async with intrude(street.site, "admin", **LEASES) as holder, admin_connection(street.site.client("eve")) as eve:
         for method, fields in (("Admin.SetQuota", {"account": place, "bytes": 1 << 40}), ("Admin.RemoveTree", place)):
             parent = street.own.dir if inside else street.admin.root
             assert (await holder.ask(pb.MkDir(parent=parent, name=method.encode()))).lease.ino
@@ -221,7 +220,7 @@ async def test_a_tenants_requests_send_no_recall_to_another_tenant(street: Stree
 async def test_a_leaseholder_delays_neither_other_volumes_nor_its_own_revocation(street: Street) -> None:
     await street.site.admin.make_volume("other")
     await lease(street.hostile)
-    async with line(street.site.admin) as admin:
+    async with admin_connection(street.site.admin) as admin:
         await admin.ok("Admin.Summary", volume="other")
         await admin.ok("Admin.RevokeGrant", name="eve")
     assert (await street.hostile.ended()).reason == "denied"
@@ -239,7 +238,7 @@ async def test_a_tenant_whose_directory_is_gone_cannot_cause_recalls_for_others(
     await street.site.grant("mal", volume=granted, path=b"gone")
     await street.admin.change(rename=pb.Rename(parent=root, name=b"gone", parent2=root, name2=b"elsewhere"))
     await lease(street.bob)
-    async with line(street.site.client("mal")) as call:
+    async with admin_connection(street.site.client("mal")) as call:
         for refusal in (await call("Changelog.Sync", volume=named), await call("Admin.Summary", volume=named, path=b"gone")):
             assert "directory does not exist" in refusal.text
     assert not await recalls(street.bob)

@@ -9,7 +9,7 @@ from keelfs.metaserver.admin import policy_admin, policy_preview
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
-from tests.unit.metaserver.admin_calls import is_denied, line, outcome_of
+from tests.unit.metaserver.admin_calls import admin_connection, is_denied, outcome_of
 
 WEAKER = {"no-quotas": {"quotas": False}, "user": {"users": (7,), "groups": (7,)}, "reader": {"mode": Mode.READ_ONLY}}
 
@@ -24,7 +24,7 @@ async def test_policies_give_a_tenant_no_rights_beyond_its_grant(tmp_path, monke
             ino_of(await peer.change(mkdir=pb.MkDir(parent=top, name=b"d", mode=0o777)))
 
         async def ask(identity, method, path, **fields):
-            async with line(site.client(identity)) as call:
+            async with admin_connection(site.client(identity)) as call:
                 return await call(f"Admin.{method}", volume="vol", path=path, **fields)
 
         async def may_set(identity, path, policy="exempt"):
@@ -60,7 +60,7 @@ async def test_a_policy_preview_counts_unreadable_directories_without_entering_t
         await site.grant("user", **WEAKER["user"])
         peer = await site.admin.peer()
         hidden = [ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name, mode=0o711))) for name in (b"a", b"b")]
-        async with line(site.admin) as admin, line(site.client("user")) as user:
+        async with admin_connection(site.admin) as admin, admin_connection(site.client("user")) as user:
             for path in (b"", b"b"):
                 await admin.ok("Admin.SetPolicy", volume="vol", path=path, policy="remove unused=1d")
             before = await outcome_of(user.start("Admin.PreviewPolicy", volume="vol", within_s=10**6))
@@ -78,7 +78,7 @@ async def test_a_tenant_cannot_use_up_the_policies_of_a_volume(tmp_path, monkeyp
         for tenant, expected in (("greedy", 2), ("late", 1)):
             top = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=tenant.encode(), mode=0o777)))
             await site.grant(tenant, path=tenant.encode(), quotas=True)
-            async with line(site.client(tenant)) as call:
+            async with admin_connection(site.client(tenant)) as call:
                 for name in "abcd":
                     ino_of(await peer.change(mkdir=pb.MkDir(parent=top, name=name.encode(), mode=0o777)))
                     await call("Admin.SetPolicy", volume="vol", path=f"{tenant}/{name}".encode(), policy="exempt")

@@ -39,7 +39,7 @@ from keelfs.core import reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.snapshots import catalog, namespace
-from keelfs.metaserver.admin.dumps import beginning
+from keelfs.metaserver.admin.dumps import begin_load_op
 from keelfs.metaserver.data import object_requests
 from keelfs.objects import block, ownership
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -390,7 +390,7 @@ async def test_presigned_access_is_refused_for_unsuitable_stores_and_settings(
 @pytest.mark.parametrize(("store", "access"), [("s3://other", "presigned"), ("file:///copy", "direct")])
 def test_loading_a_dump_keeps_presigned_access_if_the_store_supports_it(store: str, access: str) -> None:
     header = dump_pb2.Header(settings_json='{"store": "s3://bucket", "data_access": "presigned"}')
-    assert json.loads(beginning("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
+    assert json.loads(begin_load_op("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
 
 
 @pytest.mark.full

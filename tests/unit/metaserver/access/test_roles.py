@@ -13,7 +13,7 @@ from keelfs.protos import meta_pb2
 from keelfs.protos.admin_pb2 import Overhead, Quota, StatusReply
 from tests.kit.servers.granted import secured
 from tests.kit.waiting import until
-from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of
+from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, admin_connection, is_denied, outcome_of
 
 VOL = {"volume": "vol"}
 OWN = VOL | {"path": b"d"}
@@ -117,7 +117,7 @@ EXPECTED = {
     "Health.Watch": ("operator mirror reader mount", {}),
     "ServerReflection.ServerReflectionInfo": ("operator mirror reader mount", {"list_services": ""}),
 }
-#: The library does not implement it, so it has no rule: even an administrator is denied.
+#: gRPC's health library does not implement this method, so it has no rule: even an administrator is denied.
 WITHOUT_RULE = "Health.List"
 CALLERS = ("none", "expired", "elsewhere", "operator", "reader", "mirror", "mount", "admin")
 
@@ -136,7 +136,7 @@ async def site(tmp_path):
 
 async def test_every_admin_port_method_has_a_rule_and_an_expectation(site):
     assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys() | {WITHOUT_RULE}
-    async with line(site.admin) as call:
+    async with admin_connection(site.admin) as call:
         services = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
     assert {service.name for service in services} == {service.full_name for service in SERVICES}
 
@@ -153,7 +153,7 @@ async def test_each_role_may_make_only_its_calls_and_denied_calls_change_nothing
     allowed = [method for method in allowed if method != WITHOUT_RULE]
     refused = METHODS.keys() - allowed
     store = site.server.store
-    async with line(site.client(caller)) as call, line(site.admin) as admin:
+    async with admin_connection(site.client(caller)) as call, admin_connection(site.admin) as admin:
         before = store.index_applied, store.digest
         for method in refused:
             assert is_denied(await call(method, **requests[method])), method
@@ -170,7 +170,7 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_backup_schedu
     survey = SimpleNamespace(overheads=[Overhead(volume="vol", directory=5, path=b"/secret")])
     monkeypatch.setattr(site.server.leader_state, "overhead_survey", survey)
     site.server.leader_state.activity.set_aside.append(("host", "d/secret", "/mnt/d/secret.set-aside-0"))
-    async with line(site.client("operator")) as call, line(site.admin) as admin:
+    async with admin_connection(site.client("operator")) as call, admin_connection(site.admin) as admin:
         assert (await admin.ok("Admin.Status")).set_aside[0].path == "d/secret"
         (hidden,) = (await call.ok("Admin.Status")).set_aside
         assert hidden.client == "host"
@@ -193,7 +193,7 @@ def test_an_operator_sees_no_file_names_in_the_result_of_a_rehearsal():
 async def test_revoking_a_grant_closes_its_stream_with_a_denial(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 60)
-    async with line(site.client("mirror")) as call:
+    async with admin_connection(site.client("mirror")) as call:
         stream = call.start("Changelog.Follow")
         await stream.read()
         await site.revoke("mirror")
@@ -203,7 +203,7 @@ async def test_revoking_a_grant_closes_its_stream_with_a_denial(site, monkeypatc
 async def test_an_idle_stream_closes_when_its_grant_is_revoked(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 60)
-    async with line(site.client("operator")) as call:
+    async with admin_connection(site.client("operator")) as call:
         stream = call.start("Health.Watch")
         await stream.read()
         await site.revoke("operator")
@@ -213,7 +213,7 @@ async def test_an_idle_stream_closes_when_its_grant_is_revoked(site, monkeypatch
 
 @pytest.mark.full
 async def test_concurrent_calls_are_limited_per_identity(site):
-    async with line(site.client("mount")) as call, line(site.client("operator")) as other:
+    async with admin_connection(site.client("mount")) as call, admin_connection(site.client("operator")) as other:
         streams = [call.start("Changelog.Watch", **VOL) for _ in range(gate.CALLS_PER_NAME_MAX)]
         for stream in streams:
             await stream.read()
@@ -228,7 +228,7 @@ async def test_concurrent_calls_are_limited_per_identity(site):
 
 
 async def test_the_gate_forgets_an_identity_without_running_calls(site):
-    async with line(site.client("mount")) as call:
+    async with admin_connection(site.client("mount")) as call:
         await call.ok("Changelog.Stat")
     await until(lambda: not site.server.ports._gate._running)  # noqa: SLF001
 
@@ -240,7 +240,7 @@ async def test_a_node_catches_up_before_denying_and_serves_status_without_a_quor
     async def no_majority():
         raise TimeoutError
 
-    async with line(site.client("late")) as call, line(site.client("none")) as stranger:
+    async with admin_connection(site.client("late")) as call, admin_connection(site.client("none")) as stranger:
         for barrier in (catch_up, no_majority):
             monkeypatch.setattr(site.server.resources.replicator, "read_barrier", barrier)
             await call.ok("Admin.Status")

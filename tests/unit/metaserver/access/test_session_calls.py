@@ -10,14 +10,14 @@ from keelfs.metaserver.admin import changelog_service
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site
-from tests.unit.metaserver.access.token_site import claim, site
+from tests.unit.metaserver.access.token_site import mount_claim, site
 
 __all__ = ["site"]
 
 
 async def test_one_token_cannot_use_all_changelog_reader_slots(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def watch(path: str) -> int:
-        peer, request = await claim(site, path), changelog_pb2.WatchRequest(path=path, from_now=True)
+        peer, request = await mount_claim(site, path), changelog_pb2.WatchRequest(path=path, from_now=True)
         await peer.read(admin_call=pb.AdminCall(method="Changelog.Watch", request=request.SerializeToString()))
         return (await peer.read(admin_call=pb.AdminCall())).errno
 

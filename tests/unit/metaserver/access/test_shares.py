@@ -27,7 +27,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import mkdir, write
 from tests.kit.servers.stream_peer import Peer, ino_of
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 
 
 @pytest.fixture
@@ -55,14 +55,14 @@ async def test_one_identity_cannot_use_up_the_snapshots_of_a_volume(site: Site, 
     greedy, modest = await tenants(site)
     replies = [await snap(greedy, b"%d" % number) for number in range(8)]
     assert [reply.errno for reply in replies] == [0] * 6 + [errno.EDQUOT] * 2
-    async with line(site.client("greedy")) as call:
+    async with admin_connection(site.client("greedy")) as call:
         request = pb.Request(create_snapshot=pb.CreateSnapshot(ino=greedy.root, name=b"s")).SerializeToString()
         refused = await call("Admin.ChangeSnapshots", volume="vol", path=b"greedy", request=request)
         assert "others need the rest" in refused.text
     assert not (await greedy.change(schedule_snapshots=pb.ScheduleSnapshots(ino=greedy.root, hourly=1))).errno
     task = site.server.leader_state.background.schedules
     await task.round()
-    assert "others need the rest" in task.overdue[greedy.attached.volume_id][greedy.root].why
+    assert "others need the rest" in task.overdue[greedy.attached.volume_id][greedy.root].reason
     assert not (await greedy.change(delete_snapshot=pb.DeleteSnapshot(number=replies[0].snapshot))).errno
     assert not (await snap(greedy, b"again")).errno
     assert not (await snap(modest, b"s")).errno

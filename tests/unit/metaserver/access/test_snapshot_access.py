@@ -24,8 +24,8 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
 from tests.kit.servers.stream_peer import Peer, ino_of
-from tests.unit.metaserver.access.token_site import LIMIT, delegation, signed
-from tests.unit.metaserver.admin_calls import Failure, line
+from tests.unit.metaserver.access.token_site import LIMIT, delegation, signed_token
+from tests.unit.metaserver.admin_calls import Failure, admin_connection
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -242,7 +242,7 @@ async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor
     ino_of(await send(admin, pb.RmDir(parent=admin.root, name=name)))
     await mkdir(admin, name)
     await site.mounted("team", path=name)
-    narrowed = {"token": signed(site.certs, limit=LIMIT | {"path": path}), "delegation": delegation(root, path, name)}
+    narrowed = {"token": signed_token(site.certs, limit=LIMIT | {"path": path}), "delegation": delegation(root, path, name)}
     with pytest.raises(Disconnected, match="directory"):
         await site.client("team").peer(subdir=path.encode(), **{credential: narrowed[credential]})
 
@@ -296,7 +296,7 @@ async def test_admin_snapshot_calls_confine_a_tenant_and_return_no_file_data(sit
         await site.grant(name, path=b"visited", **terms)
 
     async def works(identity: str, method: str, path: bytes = b"visited", **request: Any) -> bool:
-        async with line(site.client(identity)) as call:
+        async with admin_connection(site.client(identity)) as call:
             raw_request = pb.Request(**request).SerializeToString()
             return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=raw_request), Failure)
 

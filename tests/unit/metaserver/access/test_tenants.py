@@ -12,7 +12,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.admin_calls import Failure, changes, is_denied, line, outcome_of
+from tests.unit.metaserver.admin_calls import Failure, admin_connection, changes, is_denied, outcome_of
 
 READS = ("Admin.InodeInfo", "Admin.Summary", "Admin.GetQuota")
 
@@ -32,7 +32,7 @@ async def w(tmp_path):
         file = ino_of(await peer.create(b"file", inos[b"secret"]))
         assert not (await peer.change(link=pb.Link(ino=file, parent=inos[b"own"], name=b"link"))).errno
         await site.grant("bob", path=b"own", quotas=True)
-        async with line(site.client("bob")) as bob, line(site.admin) as admin:
+        async with admin_connection(site.client("bob")) as bob, admin_connection(site.admin) as admin:
             yield SimpleNamespace(site=site, peer=peer, inos=inos, file=file, bob=bob, admin=admin)
 
 

@@ -34,7 +34,7 @@ from tests.kit.servers.granted import Site
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.state_in_memory import MemoryStore
 from tests.kit.waiting import let_pass, until
-from tests.unit.metaserver.access.token_site import claim, delegation, live, site, survey
+from tests.unit.metaserver.access.token_site import delegation, live_session, mount_claim, site, survey
 
 __all__ = ["site"]
 
@@ -58,9 +58,9 @@ def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkD
 
 def test_one_slow_acknowledgement_is_tolerated_and_a_second_suspends_caching() -> None:
     client = Throttle()
-    client.delayed(5, 100)
+    client.record_delay(5, 100)
     assert client.uncached_until_s < 100
-    client.delayed(5, 110)
+    client.record_delay(5, 110)
     assert 110 + throttle.UNCACHED_S <= client.uncached_until_s < 300
     assert (client.review(200), client.review(400)) == (True, False)
 
@@ -71,16 +71,16 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     monkeypatch.setattr(budgets, "DELAY_MAX_S", 0)
     monkeypatch.setattr(throttle, "DELAY_MAX_S", 0)
     monkeypatch.setattr(acknowledgements, "SLOW_S", 0.1)
-    writer, reader = await claim(site, "a", "writer", acknowledges=True), await claim(site, "a", acknowledges=True)
+    writer, reader = await mount_claim(site, "a", "writer", acknowledges=True), await mount_claim(site, "a", acknowledges=True)
     ack_table = site.server.leader_state.tables.acknowledgements
     await reader.lookup(b"f")
-    stream = live(site, reader).stream
+    stream = live_session(site, reader).stream
     await writer.send_requests(pb.Request(id=99, seq=99, create=pb.Create(parent=writer.root, name=b"f")))
     await until(lambda: ack_table.check_deadlines() and stream.ending is UNCACHED, "the end of the stream")
     ack_table.leave(stream)
     site.server.leader_state.tables.interest.leave(stream)  # as when its lease has run out
     resume = {"session": reader.attached.session, "secret": reader.attached.secret}
-    for new_reader in [await claim(site, "a", acknowledges=True, **attach_fields) for attach_fields in (resume, {})]:
+    for new_reader in [await mount_claim(site, "a", acknowledges=True, **attach_fields) for attach_fields in (resume, {})]:
         assert (new_reader.attached.uncached, new_reader.attached.renews, new_reader.attached.cached_opens) == (
             True,
             False,
@@ -89,11 +89,11 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
         await new_reader.lookup(b"g")
     ino_of(await writer.create(b"g"))
     assert not ack_table.unfinished
-    assert not (await claim(site, "b", acknowledges=True)).attached.uncached
+    assert not (await mount_claim(site, "b", acknowledges=True)).attached.uncached
     stream.lane.throttle.uncached_until_s = 0
     await survey(site)
     assert (await new_reader.ending())[2] == CACHES_AGAIN.detail
-    assert not (await claim(site, "a", acknowledges=True, **resume)).attached.uncached
+    assert not (await mount_claim(site, "a", acknowledges=True, **resume)).attached.uncached
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
@@ -129,7 +129,7 @@ def test_a_costly_entry_is_applied_in_steps_without_exposing_partial_state(
 async def test_a_client_with_costly_changes_is_limited_to_one_change_per_entry(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    costly, other = await claim(site, "a"), await claim(site, "b")
+    costly, other = await mount_claim(site, "a"), await mount_claim(site, "b")
     make_costly(monkeypatch, 0.012)
     writes, sizes = site.server.leader_state.writes, []
     submit = writes._submit_entry
@@ -144,31 +144,31 @@ async def test_a_client_with_costly_changes_is_limited_to_one_change_per_entry(
         assert max(sizes) <= throttle.CHANGES_FIRST
     assert sizes == [1] * 10
     await other.ask([pb.Request(seq=number, unlink=pb.Unlink(parent=other.root, name=b"none")) for number in range(1, 200)])
-    assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
+    assert live_session(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("step_s", "paced_max"), [(0.0002, math.inf), (0.002, 5)])
-async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, step_s: float, paced_max: float) -> None:
+async def test_a_run_throttles_its_client_only_if_its_steps_are_costly(site: Site, step_s: float, paced_max: float) -> None:
     """Regression: after `rm -r`, all mounts of a machine were limited to one change in flight, for up to a minute."""
-    peer = await claim(site, "a")
+    peer = await mount_claim(site, "a")
     run = ops.Run((ops.RmDir(peer.root, b"d", ops.ROOT),) * 200, (0,) * 200)
     item = ops.Item(peer.attached.session, 1, 0, run)
-    site.server.leader_state.tables.budgets.applied([item, item], {0: 200 * step_s, 1: 200 * step_s})
-    assert live(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
+    site.server.leader_state.tables.budgets.charge_costs([item, item], {0: 200 * step_s, 1: 200 * step_s})
+    assert live_session(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
 
 
 async def test_a_run_of_cheap_steps_does_not_hide_costly_changes(site: Site) -> None:
-    peer = await claim(site, "a")
+    peer = await mount_claim(site, "a")
     step = ops.RmDir(peer.root, b"d", ops.ROOT)
     items = [ops.Item(peer.attached.session, 1, 0, op) for op in (step, step, ops.Run((step,) * 256, (0,) * 256))]
-    site.server.leader_state.tables.budgets.applied(items, {0: 0.05, 1: 0.05, 2: 0.001})
-    assert live(site, peer).stream.lane.throttle.paced_max == 1
+    site.server.leader_state.tables.budgets.charge_costs(items, {0: 0.05, 1: 0.05, 2: 0.001})
+    assert live_session(site, peer).stream.lane.throttle.paced_max == 1
 
 
 async def test_each_step_of_a_run_counts_as_a_change_in_flight(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    peer, writes, counts = await claim(site, "a"), site.server.leader_state.writes, list[int]()
-    peer_throttle, submit = live(site, peer).stream.lane.throttle, writes.submit
+    peer, writes, counts = await mount_claim(site, "a"), site.server.leader_state.writes, list[int]()
+    peer_throttle, submit = live_session(site, peer).stream.lane.throttle, writes.submit
     monkeypatch.setattr(
         writes, "submit", lambda *args, **options: (counts.append(peer_throttle.changes), submit(*args, **options))
     )
@@ -186,7 +186,7 @@ async def test_a_relayed_change_completes_after_the_same_admin_fills_its_throttl
     direct, writes, held_submits = await site.admin.peer(), site.server.leader_state.writes, []
     as_admin = pb.OnBehalf(identity="admin", address="127.0.0.1", grant_json=direct.attached.grant_json)
     relayed = await site.client("mirror").peer(relayed=True, on_behalf=as_admin)
-    lane = live(site, relayed).stream.lane
+    lane = live_session(site, relayed).stream.lane
     steps = [pb.Request(mkdir=pb.MkDir(parent=direct.root, name=b"%d" % number)) for number in range(20)]
     with monkeypatch.context() as patch:
         patch.setattr(writes, "submit", lambda *args, **_: held_submits.append(args))
@@ -201,28 +201,28 @@ async def test_a_relayed_change_completes_after_the_same_admin_fills_its_throttl
 
 @pytest.mark.full
 async def test_streams_from_before_and_after_a_role_change_have_separate_throttles(site: Site) -> None:
-    old_session = live(site, await claim(site, "a"))
+    old_session = live_session(site, await mount_claim(site, "a"))
     await site.grant("team", Role.ADMIN)
-    old, new = old_session.stream.lane, live(site, await claim(site, "a")).stream.lane
+    old, new = old_session.stream.lane, live_session(site, await mount_claim(site, "a")).stream.lane
     assert old.share is not new.share
     assert old.throttle is not new.throttle
     item = ops.Item(old_session.id, 1, 0, ops.RmDir(old_session.root, b"d", ops.ROOT))
-    site.server.leader_state.tables.budgets.applied([item, item], {0: 0.05, 1: 0.05})
+    site.server.leader_state.tables.budgets.charge_costs([item, item], {0: 0.05, 1: 0.05})
     assert old.throttle.paced_max == 1
 
 
 async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     make_endless(monkeypatch)
-    hostile, second, other = await claim(site, "a"), await claim(site, "a"), await claim(site, "b")
+    hostile, second, other = await mount_claim(site, "a"), await mount_claim(site, "a"), await mount_claim(site, "b")
     with WATCHDOG.watching():
         await hostile.send_requests(pb.Request(id=7, readlink=pb.ReadLink(ino=hostile.root)))
         assert (await hostile.ending())[1] == "stalled"
-        await until(lambda: live(site, hostile) is None, "the end of the session")
+        await until(lambda: live_session(site, hostile) is None, "the end of the session")
         for attach_fields, request in (({"session": hostile.attached.session, "secret": hostile.attached.secret}, 7), ({}, 0)):
             with pytest.raises(Disconnected, match="readlink request of team/node") as refused:
-                await claim(site, "a", **attach_fields)
+                await mount_claim(site, "a", **attach_fields)
             assert refused.value.end.request == request
-        third = await claim(site, "b")
+        third = await mount_claim(site, "b")
         await second.send_requests(pb.Request(readlink=pb.ReadLink(ino=second.root)))
         assert "60 s more" in (await second.ending())[2]
     assert [(await peer.create(b"f")).errno for peer in (other, third)] == [0, 0]
@@ -234,7 +234,7 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
     ] * 2
     assert "team/node with a token for 'vol/a'" in warning.text
     monkeypatch.setattr(stalls, "REFUSED_S", 0)
-    await claim(site, "a")
+    await mount_claim(site, "a")
 
 
 @pytest.mark.full
@@ -259,7 +259,7 @@ async def test_a_users_commands_cannot_use_up_the_sessions_of_a_grant(site: Site
 
 
 async def test_a_change_that_stalls_the_nodes_takes_effect_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    hostile, other = await claim(site, "a"), await claim(site, "a", "other")
+    hostile, other = await mount_claim(site, "a"), await mount_claim(site, "a", "other")
     monkeypatch.setattr(stalls, "APPLIED_S", 0.1)
     make_costly(monkeypatch, 0.15)
     await hostile.send_requests(pb.Request(seq=1, mkdir=pb.MkDir(parent=hostile.root, name=b"d")))

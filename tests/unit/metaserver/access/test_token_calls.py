@@ -26,8 +26,17 @@ from keelfs.protos.visitor import ADDRESS_KEY
 from tests.kit.servers.samples import mkdir
 from tests.kit.servers.stream_peer import channel
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.token_site import LIMIT, signed, site
-from tests.unit.metaserver.admin_calls import METHODS, bearing, changes, is_denied, line, outcome_of, refused, token_line
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token, site
+from tests.unit.metaserver.admin_calls import (
+    METHODS,
+    admin_connection,
+    bearer_metadata,
+    changes,
+    is_denied,
+    outcome_of,
+    refused,
+    token_connection,
+)
 
 __all__ = ["site"]  # a fixture
 
@@ -48,11 +57,11 @@ ALLOWED = {
 
 def token(site, issuer="team", limit=None, **claims) -> str:
     site.client(issuer)
-    return signed(site.certs, issuer, limit=LIMIT | {"name": issuer, "path": "a"} | (limit or {}), **claims)
+    return signed_token(site.certs, issuer, limit=LIMIT | {"name": issuer, "path": "a"} | (limit or {}), **claims)
 
 
 def bearer(site, text):
-    return token_line(site.admin.admin, site.certs, text)
+    return token_connection(site.admin.admin, site.certs, text)
 
 
 def set_limits(site, **limits) -> admin_port.AdminPort:
@@ -64,8 +73,8 @@ def set_limits(site, **limits) -> admin_port.AdminPort:
 @pytest.mark.full
 @pytest.mark.parametrize("has_certificate", [False, True])
 async def test_an_admins_token_allows_only_public_calls_in_its_directory(site, has_certificate):
-    async with line(site.admin) if has_certificate else bearer(site, "") as call:
-        call.metadata = bearing(token(site, "admin"))
+    async with admin_connection(site.admin) if has_certificate else bearer(site, "") as call:
+        call.metadata = bearer_metadata(token(site, "admin"))
         for method in METHODS:
             if method in ALLOWED:
                 await call.ok(method, **ALLOWED[method])
@@ -87,7 +96,7 @@ async def test_bad_tokens_never_reach_grpc_and_are_refused_on_open_connections_t
     unauthorized = [token(site, "eve"), token(site, "eve", {"name": "team"}), token(site, limit={"networks": ["10.0.0.0/8"]})]
 
     async def require_refusal(call, text):
-        call.metadata = bearing(text)
+        call.metadata = bearer_metadata(text)
         outcome = await call("Health.Check")
         assert outcome[:2] == UNAUTHENTICATED if text in invalid else is_denied(outcome), outcome
 
@@ -97,7 +106,7 @@ async def test_bad_tokens_never_reach_grpc_and_are_refused_on_open_connections_t
             for text in invalid + unauthorized:
                 await require_refusal(call, text)
         assert not forwarded
-        call.metadata = bearing(valid_token)
+        call.metadata = bearer_metadata(valid_token)
         await call.ok("Health.Check")
         for text in invalid + unauthorized:
             await require_refusal(call, text)
@@ -137,7 +146,7 @@ async def test_token_calls_cannot_bypass_a_directory_without_search_permission(s
 
 async def test_the_changelog_hides_session_ids_from_a_token_of_the_same_identity(site):
     await mkdir(await site.client("team").peer(subdir=b"a"), b"new")
-    async with bearer(site, token(site)) as call, line(site.client("team")) as owner:
+    async with bearer(site, token(site)) as call, admin_connection(site.client("team")) as owner:
         assert [bool((await changes(reader, **OWN))[-1].session) for reader in (owner, call)] == [True, False]
 
 
@@ -147,7 +156,7 @@ async def test_an_invalidated_token_ends_its_watch_and_starts_a_connection_timeo
     monkeypatch.setattr(gate, "GRACE_S", 600)
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
     port = set_limits(site, opening_s=600)
-    async with bearer(site, text := token(site)) as call, line(site.admin) as admin:
+    async with bearer(site, text := token(site)) as call, admin_connection(site.admin) as admin:
         watch = call.start("Changelog.Watch", **OWN)
         await watch.read()
         if end == "expiry":
@@ -158,7 +167,7 @@ async def test_an_invalidated_token_ends_its_watch_and_starts_a_connection_timeo
         (client,) = port._bearers
         port.review(lambda _: True)
         assert client._deadline.is_set
-        call.metadata = bearing(token(site, exp=int(time.time()) + 9000))
+        call.metadata = bearer_metadata(token(site, exp=int(time.time()) + 9000))
         await call("Health.Check")
         port.review(lambda _: True)
         assert client._deadline.is_set == (end == "grant"), "a renewed token keeps the connection"
@@ -174,7 +183,7 @@ async def test_one_token_cannot_use_up_the_connections_and_calls_of_its_identity
                 watches.append(call.start("Health.Watch"))
                 await watches[-1].read()
             assert (await call("Health.Check")).reason == ("too-many-calls" if fits else "too-many-connections")
-        for other in (line(site.admin), bearer(site, token(site))):
+        for other in (admin_connection(site.admin), bearer(site, token(site))):
             await (await stack.enter_async_context(other)).ok("Health.Check")
         for connection in tuple(port.connections.values()):
             connection.close()
@@ -184,7 +193,7 @@ async def test_one_token_cannot_use_up_the_connections_and_calls_of_its_identity
 async def test_unauthenticated_connections_evict_only_each_other(site):
     port, (host, _, number) = set_limits(site, openings=4, settled=8, opening_s=600), site.admin.admin.rpartition(":")
     tls = ssl.create_default_context(cafile=site.certs / "ca.crt")
-    async with bearer(site, token(site)) as call, line(site.admin) as admin, contextlib.AsyncExitStack() as stack:
+    async with bearer(site, token(site)) as call, admin_connection(site.admin) as admin, contextlib.AsyncExitStack() as stack:
         await call.ok("Health.Check")
         for _ in range(12):
             reader, writer = await asyncio.open_connection(host, int(number), ssl=tls)
@@ -200,9 +209,9 @@ async def test_revoking_a_token_does_not_affect_other_tokens_on_its_connection(s
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     port, watches = set_limits(site, opening_s=600), []
     texts = [token(site), token(site, "admin")]
-    async with bearer(site, "") as call, line(site.admin) as admin:
+    async with bearer(site, "") as call, admin_connection(site.admin) as admin:
         for text in texts:
-            call.metadata = bearing(text)
+            call.metadata = bearer_metadata(text)
             watches.append(call.start("Health.Watch"))
             await watches[-1].read()
         await admin.ok("Admin.RevokeToken", token=texts[0])
@@ -246,7 +255,7 @@ async def non_reading_client(site):
     _, writer = await asyncio.open_connection(host, int(number), ssl=ssl.create_default_context(cafile=site.certs / "ca.crt"))
     encoder, streams = Encoder(), itertools.count(1, 2)
     head = {":method": "POST", ":scheme": "https", ":authority": "x", "te": "trailers", "content-type": "application/grpc"}
-    head.update(bearing(token(site)))
+    head.update(bearer_metadata(token(site)))
 
     def start(path: str) -> None:
         stream = next(streams).to_bytes(4, "big")
@@ -277,7 +286,7 @@ async def test_unread_replies_count_as_calls_until_revocation_closes_the_connect
 @pytest.mark.parametrize("path", ["/keelfs.admin.v1.Admin/Status", "/no/such"])
 async def test_unread_refusals_cannot_use_up_the_ports_call_limit(site, path):
     port = set_limits(site)
-    async with non_reading_client(site) as start, line(site.admin) as admin:
+    async with non_reading_client(site) as start, admin_connection(site.admin) as admin:
         start(path)
         (client,) = await until(lambda: port._bearers)
         client.pause_writing()  # as when its socket is full
@@ -330,10 +339,10 @@ async def test_an_undecodable_request_fails_only_its_own_call(site):
 
 async def test_a_health_watcher_that_does_not_read_blocks_no_status_update():
     health = HealthService()
-    await health.tell(clients=True, admin=True)
+    await health.set_status(clients=True, admin=True)
     async with contextlib.aclosing(health.answers.Watch(health_pb2.HealthCheckRequest(), None)) as watch:
         assert (await anext(watch)).status == health_pb2.HealthCheckResponse.SERVING
-        await health.tell(clients=False, admin=True)
+        await health.set_status(clients=False, admin=True)
         assert (await anext(watch)).status == health_pb2.HealthCheckResponse.NOT_SERVING
-        reply, _ = await asyncio.gather(anext(watch), health.tell(clients=True, admin=True))
+        reply, _ = await asyncio.gather(anext(watch), health.set_status(clients=True, admin=True))
         assert reply.status == health_pb2.HealthCheckResponse.SERVING

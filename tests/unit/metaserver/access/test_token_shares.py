@@ -26,7 +26,7 @@ from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.kit.servers.granted import Site
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.token_site import claim, live, site, survey
+from tests.unit.metaserver.access.token_site import live_session, mount_claim, site, survey
 
 __all__ = ["site"]  # a fixture
 
@@ -35,7 +35,7 @@ async def attach_until_refused(site: Site, path: str, labels: list[str]) -> int:
     """Open a session for each label until the session limit refuses one, and return how many were opened."""
     for count, label in enumerate(labels):
         try:
-            await claim(site, path, label)
+            await mount_claim(site, path, label)
         except Disconnected as refused:
             if refused.end.reason != "too-many-sessions":
                 raise
@@ -77,10 +77,10 @@ async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
 async def test_tokens_for_two_directories_switch_an_identity_to_the_shared_allowance(site: Site) -> None:
     state = site.server.leader_state
     state.tables.budgets._places.clear()  # the administrator has left
-    share = live(site, await claim(site, "a")).stream.lane.share
-    await claim(site, "a", "other")
+    share = live_session(site, await mount_claim(site, "a")).stream.lane.share
+    await mount_claim(site, "a", "other")
     assert share.allowance == ALONE
-    await claim(site, "b")
+    await mount_claim(site, "b")
     assert share.allowance == SHARED
 
 
@@ -98,22 +98,22 @@ async def test_open_files_id_allocations_and_clones_are_limited_per_token(site: 
     monkeypatch.setattr(budgets, "OPEN_MAX", 8)
     monkeypatch.setattr(open_files, "RESTRICTED_MAX", 1)
     monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.ALLOCATION_MAX // 32)
-    greedy, modest = await claim(site, "a"), await claim(site, "b")
+    greedy, modest = await mount_claim(site, "a"), await mount_claim(site, "b")
     for number, peer in enumerate([greedy] * 8 + [modest] * 2):
         ino_of(await peer.create(b"%d" % number))
     await survey(site)
     assert [(await peer.create(b"more")).errno for peer in (greedy, modest)] == [errno.ENFILE, 0]
     allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
     assert [(await client.change(allocate_ids=allocation)).errno for client in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
-    identity, *_, token = live(site, greedy).stream.budget.levels
+    identity, *_, token = live_session(site, greedy).stream.budget.levels
     assert token.clones._value < identity.clones._value
 
 
 @pytest.mark.full
 async def test_partial_frames_count_toward_their_tokens_memory_immediately(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 4 << 20)
-    modest, greedy = await claim(site, "b"), [await claim(site, "a") for _ in range(8)]
-    lanes = [live(site, client).stream.lane for client in (modest, *greedy)]
+    modest, greedy = await mount_claim(site, "b"), [await mount_claim(site, "a") for _ in range(8)]
+    lanes = [live_session(site, client).stream.lane for client in (modest, *greedy)]
     share = lanes[0].share
     for peer, lane in zip((modest, *greedy), lanes, strict=True):
         peer._stream._transport.write((8 << 20).to_bytes(4, "big") + bytes(500_000))
@@ -129,8 +129,8 @@ async def test_unsent_replies_and_queued_requests_count_toward_the_memory_limit(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 2 << 20)
-    peer = await claim(site, "a")
-    stream, attribute = live(site, peer).stream, {"ino": ino_of(await peer.create(b"f")), "name": b"user.a"}
+    peer = await mount_claim(site, "a")
+    stream, attribute = live_session(site, peer).stream, {"ino": ino_of(await peer.create(b"f")), "name": b"user.a"}
     assert not (await peer.change(setxattr=pb.SetXattr(value=bytes(30_000), **attribute))).errno
     peer._stream._transport.pause_reading()
     await peer.send_requests(*[pb.Request(getxattr=pb.GetXattr(**attribute))] * 4000)

@@ -153,14 +153,14 @@ async def test_claiming_that_an_outside_file_is_open_gives_no_access(scene: Scen
     async with scene.eve(leases=True, acknowledges=True) as first:
         first.send(opened=scene.other)
         assert (await first.ask(pb.GetAttr(ino=scene.other.file))).errno == errno.ENOENT
-    async with scene.eve(open_inodes=scene.other, **first.proof) as eve:
+    async with scene.eve(open_inodes=scene.other, **first.resume_fields) as eve:
         await assert_out_of_reach(scene, eve, scene.other)
 
 
-async def test_an_attach_has_no_stamps_of_files_outside_the_grant(scene: Scene) -> None:
+async def test_an_attach_reply_reveals_no_stamps_of_files_outside_the_grant(scene: Scene) -> None:
     async with scene.eve() as first:
         await first.ask(pb.Confirm())
-    async with scene.eve(open_inodes=[*scene.other, scene.own.file], acknowledges=True, **first.proof) as eve:
+    async with scene.eve(open_inodes=[*scene.other, scene.own.file], acknowledges=True, **first.resume_fields) as eve:
         assert [ino for ino, _ in STAMPED.iter_unpack(eve.attached.stamps)] == [scene.own.file]
 
 
@@ -178,7 +178,7 @@ async def test_an_open_file_moved_out_of_the_grant_is_readable_but_cannot_be_lin
 
 
 @pytest.mark.full
-async def test_only_a_cached_file_can_be_opened_until_its_move_is_acknowledged(scene: Scene) -> None:
+async def test_during_an_unacknowledged_rename_a_tenant_can_open_only_the_file_it_cached(scene: Scene) -> None:
     """Invariant L6. The rename replaces a file that eve has never seen."""
     rename = pb.Rename(parent=scene.own.top, name=b"file", parent2=scene.other.top, name2=b"file")
     async with scene.eve(acknowledges=True) as eve:
@@ -216,9 +216,9 @@ async def test_a_new_leader_reopens_only_files_that_were_removed_inside_the_gran
             files.append(ino_of(await scene.admin.change(tmpfile=pb.TmpFile(parent=place.dir))))
             ino_of(await scene.admin.unlink(b"open", place.dir))
             ino_of(await scene.admin.change(rmdir=pb.RmDir(parent=place.top, name=b"dir")))
-        async with scene.eve(open_inodes=files, **first.proof) as eve:
+        async with scene.eve(open_inodes=files, **first.resume_fields) as eve:
             assert [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in files] == [errno.ENOENT] * 5
-    async with secured(tmp_path) as scene.site, scene.eve(open_inodes=[*files, scene.other.file], **first.proof) as eve:
+    async with secured(tmp_path) as scene.site, scene.eve(open_inodes=[*files, scene.other.file], **first.resume_fields) as eve:
         await scene.site.admin.peer(session=scene.admin.attached.session, secret=scene.admin.attached.secret, open_inodes=files)
         errnos = [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in (*files, scene.other.file)]
         assert errnos == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
@@ -246,9 +246,9 @@ async def test_a_tenant_cannot_resume_another_identitys_session_with_its_secret(
 @pytest.mark.full
 async def test_a_tenant_cannot_probe_the_version_of_an_outside_file(scene: Scene) -> None:
     hidden, own = ([pb.SeenFile(ino=tree.file, version=1 << 63)] for tree in (scene.other, scene.own))
-    async with scene.eve() as first, scene.eve(seen_files=hidden, **first.proof) as second:
+    async with scene.eve() as first, scene.eve(seen_files=hidden, **first.resume_fields) as second:
         assert not (await second.ask(pb.GetAttr(ino=scene.own.file))).errno
-        async with scene.eve(seen_files=own, **first.proof) as third:
+        async with scene.eve(seen_files=own, **first.resume_fields) as third:
             assert (await third.ended()).reason == "gone-back"
 
 
@@ -257,7 +257,7 @@ async def test_repeating_a_first_attach_keeps_no_open_files_from_a_wider_grant(s
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
     async with (
         scene.eve(subdir=b"home/../home", new_secret=b"s" * 32) as first,
-        scene.eve(subdir=b"", open_inodes=[scene.other.file], **first.proof),
+        scene.eve(subdir=b"", open_inodes=[scene.other.file], **first.resume_fields),
         scene.eve(new_secret=b"s" * 32) as eve,
     ):
         await assert_out_of_reach(scene, eve, scene.other)
@@ -506,7 +506,7 @@ async def test_a_session_is_closed_when_its_grant_no_longer_applies(
         else:
             await site.grant("eve", path=b"home", networks=("10.0.0.0/8",))
         assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
-    async with scene.eve(**disconnected.proof) as eve:
+    async with scene.eve(**disconnected.resume_fields) as eve:
         assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
     assert not (await scene.admin.change(set_lock=pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
     assert [session.identity for session in reads.sessions(site.server.store)] == ["admin"]
@@ -517,7 +517,7 @@ async def test_narrowing_a_grant_applies_to_existing_sessions(scene: Scene) -> N
     async with scene.eve() as first:
         await scene.site.grant("eve", path=b"home", mode=Mode.READ_ONLY)
         assert (await first.ended()).reason == "grant-changed"
-    async with scene.eve(**first.proof) as eve:
+    async with scene.eve(**first.resume_fields) as eve:
         assert (await eve.ask(pb.Unlink(parent=scene.own.top, name=b"file"))).errno == errno.EROFS
 
 
@@ -526,12 +526,12 @@ async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> No
     await scene.site.grant("eve", path=b"homework", mode=Mode.READ_ONLY)
     async with scene.eve(subdir=b"homework") as reader:
         ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
-    async with scene.eve(open_inodes=[scene.other.file], **reader.proof) as eve:
+    async with scene.eve(open_inodes=[scene.other.file], **reader.resume_fields) as eve:
         assert eve.end is not None
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
-    async with scene.eve() as first, scene.eve(subdir=b"", **first.proof) as reader:
+    async with scene.eve() as first, scene.eve(subdir=b"", **first.resume_fields) as reader:
         ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
-    async with scene.eve(open_inodes=[scene.other.file], **first.proof) as eve:
+    async with scene.eve(open_inodes=[scene.other.file], **first.resume_fields) as eve:
         await assert_out_of_reach(scene, eve, scene.other)
 
 
@@ -540,7 +540,7 @@ async def test_a_session_keeps_its_open_files_when_a_more_specific_grant_applies
         file = ino_of(await first.ask(pb.Create(parent=scene.own.dir, name=b"f"), seq=50))
         ino_of(await scene.admin.unlink(b"f", scene.own.dir))
         await scene.site.grant("eve", path=b"home/dir")
-    async with scene.eve(subdir=b"home/dir", open_inodes=[file], **first.proof) as eve:
+    async with scene.eve(subdir=b"home/dir", open_inodes=[file], **first.resume_fields) as eve:
         for ino in (file, ino_of(await eve.ask(pb.TmpFile(parent=scene.own.dir)))):
             assert not (await eve.ask(pb.GetAttr(ino=ino))).errno
 
@@ -550,7 +550,7 @@ async def test_existing_leases_last_until_returned_when_the_grant_stops_allowing
     async with scene.eve(leases=True, acknowledges=True) as first:
         leased = (await first.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)).lease.ino
         await scene.site.grant("eve", path=b"home", users=(0,), groups=(0,))
-    async with scene.eve(leases=True, acknowledges=True, **first.proof) as eve:
+    async with scene.eve(leases=True, acknowledges=True, **first.resume_fields) as eve:
         assert scene.site.server.leader_state.leases.holds(eve.attached.session, leased)
         eve.send(returned_all=True)
         assert not (await eve.ask(pb.MkDir(parent=leased, name=b"new"))).HasField("lease")

@@ -22,7 +22,7 @@ from tests.kit.servers.stream_peer import Peer
 LIMIT = {"name": "team", "role": "mount", "volume": "vol", "path": "team"}
 
 
-def live(site: Site, peer: Peer) -> sessions.LiveSession:
+def live_session(site: Site, peer: Peer) -> sessions.LiveSession:
     return site.server.leader_state.sessions.get(peer.attached.session)
 
 
@@ -31,7 +31,7 @@ async def survey(site: Site) -> None:
     await state.tables.budgets.survey(state.supervision.fence, state.sessions)
 
 
-def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
+def signed_token(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
     """Build a token with `issuer`'s certificate, signed with the key of `key` (by default the issuer's).
 
     `header` and `claims` override the defaults.
@@ -60,11 +60,11 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield new_site
 
 
-async def claim(site: Site, path: str, label: str = "node", **attach: object) -> Peer:
+async def mount_claim(site: Site, path: str, label: str = "node", **attach: object) -> Peer:
     """Attach to `path` with a token for it, as the Kubernetes driver does when it mounts a claim."""
     client = site.client("team")
     return await client.peer(
-        subdir=path.encode(), token=signed(site.certs, label=label, limit=LIMIT | {"path": path}), **attach
+        subdir=path.encode(), token=signed_token(site.certs, label=label, limit=LIMIT | {"path": path}), **attach
     )
 
 

@@ -14,7 +14,7 @@ from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
 from keelfs.core.model import SessionRecord
 from keelfs.metaserver.activity import claims, history
-from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
+from keelfs.metaserver.activity.mount_reports import MountGauges, TallySummary
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import limit_survey
 from keelfs.metaserver.lease import table
@@ -28,7 +28,7 @@ from tests.kit.servers.mirrored import sites
 from tests.kit.servers.scraping import scrape
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import let_pass_async, until
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 from tests.unit.metaserver.working import mkdir, report, write
 
 
@@ -50,7 +50,7 @@ def hints_with_cause(reply, *causes):
 
 
 async def test_the_overview_reports_rates_and_latencies_per_volume(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await harness.make_volume("other")
         peer, stranger = await harness.peer(), await harness.peer(volume="other")
         for name in (b"a", b"b", b"c"):
@@ -74,8 +74,8 @@ async def test_monitoring_recalls_no_lease_and_lease_waits_count_as_latency(tmp_
     monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
     monkeypatch.setattr(table, "LEASE_S", 600)
     monkeypatch.setattr(session_streams, "LEASE_S", 600)
-    async with serving(tmp_path) as harness, line(harness) as call:
-        await harness.server.leader_state.limit_survey.look()
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
+        await harness.server.leader_state.limit_survey.run_once()
         holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()
         leased = await mkdir(holder, b"d")
         await call.ok("Activity.Overview")
@@ -94,7 +94,7 @@ async def test_monitoring_recalls_no_lease_and_lease_waits_count_as_latency(tmp_
 
 
 async def test_mounts_are_sorted_searched_and_paged(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         fast, slow, hanging, _ = [await harness.peer(client=name) for name in ("fast", "slow", "hanging", "mute")]
         await report(fast, host="b", operations={"read": latency(900, 0.001)}, cache_hits={"disk": 9}, written_bytes=9)
         await report(slow, host="C", operations={"read": latency(9, 0.5)}, cache_misses={"disk": 1}, read_bytes=9)
@@ -146,9 +146,9 @@ async def test_the_overview_hides_directory_names_from_an_operator(tmp_path, mon
             for _ in range(3):
                 await peer.create(b"%d" % number, shared)
                 await peer.create(b"lock", shared)
-        async with line(site.admin) as admin, line(site.client("operator")) as operator:
+        async with admin_connection(site.admin) as admin, admin_connection(site.client("operator")) as operator:
             await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": shared}, inodes=5)
-            await site.server.leader_state.limit_survey.look()
+            await site.server.leader_state.limit_survey.run_once()
             overview, redacted = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
             await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
             assert (await admin.ok("Activity.Overview")).growing[0].path == b"/x/secret-run"
@@ -183,10 +183,10 @@ async def test_operators_see_a_full_persistent_volume_with_advice_to_resize_it(t
             await peer.create(b"%d" % number, inner)
             await peer.create(b"%d" % number, emptier)
         await write(peer, plain, 1 << 20)
-        async with line(site.admin) as admin, line(site.client("operator")) as operator:
+        async with admin_connection(site.admin) as admin, admin_connection(site.client("operator")) as operator:
             for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
                 await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": ino}, **limit)
-            await site.server.leader_state.limit_survey.look()
+            await site.server.leader_state.limit_survey.run_once()
             overview, redacted = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
             await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": claim}, inodes=100)
             after_raise = await admin.ok("Activity.NearlyFull")
@@ -204,7 +204,7 @@ async def test_operators_see_a_full_persistent_volume_with_advice_to_resize_it(t
 
 @pytest.mark.parametrize(("name", "is_valid"), [("team/data", True), ("team/data; rm -r", False)])
 async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_valid):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await harness.make_volume("k8s")
         top = await harness.peer(volume="k8s")
         claim = await mkdir(top, b"claim")
@@ -212,7 +212,7 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
             await top.change(setxattr=meta_pb2.SetXattr(ino=claim, name=key, value=value))
         await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
         await call.ok("Admin.SetQuota", account={"volume": "k8s", "number": claim}, inodes=1)
-        await harness.server.leader_state.limit_survey.look()
+        await harness.server.leader_state.limit_survey.run_once()
         overview, search_reply = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
     (hint,) = hints_with_cause(overview, "quota-nearly-full")
     assert hint.text == f"The {'claim team/data' if is_valid else 'PersistentVolume pvc-1'} is 100% full."
@@ -225,15 +225,15 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
 
 
 async def test_a_removed_directory_is_no_longer_reported_as_nearly_full(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await harness.make_volume("kept", trash_days=1)
         peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.limit_survey
         await peer.create(b"file", full := await mkdir(peer, b"full"))
         await call.ok("Admin.SetQuota", account={"volume": "kept", "number": full}, inodes=1)
-        await survey.look()
+        await survey.run_once()
         assert hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")
         await call.ok("Admin.RemoveTree", volume="kept", path=b"/full")
-        await survey.look()
+        await survey.run_once()
         assert not hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")
         assert not (await call.ok("Activity.NearlyFull")).limits
 
@@ -241,7 +241,7 @@ async def test_a_removed_directory_is_no_longer_reported_as_nearly_full(tmp_path
 @pytest.mark.full
 async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # each period ends immediately
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
 
         async def is_full():
             return len((await call.ok("Activity.Timeline")).periods) == 181
@@ -262,24 +262,25 @@ async def test_idle_directories_age_out_of_the_activity_window(tmp_path, monkeyp
     monkeypatch.setattr("keelfs.metaserver.activity.directories.FOLLOWED_PER_VOLUME_MAX", 2)
     async with serving(tmp_path) as harness:
         peer, sampled = await harness.peer(), harness.server.leader_state.activity.directories
-        for name in (b"first", b"second"):  # the second has room only if the first is forgotten
+        # There is room to track the second directory only after the first has aged out.
+        for name in (b"first", b"second"):
             directory = await mkdir(peer, name)
             await write(peer, await mkdir(peer, b"below", directory), 4096)
             assert [growth.ino for growth in await sampled.growing(0)] == [directory]
             for _ in range(4):
-                await sampled.turn()
+                await sampled.advance_slot()
             assert (await sampled.hot(0), await sampled.growing(0)) == ([], [])
 
 
 async def test_a_client_cannot_mark_a_directory_of_another_volume_as_hot(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         other = await harness.make_volume("other")
         assert (await (await harness.peer()).create(b"f", other.root)).errno
         assert not (await call.ok("Activity.Overview")).hot
 
 
 async def test_mounts_with_the_same_problem_share_one_hint(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         for number in range(1, 6):
             await report(await harness.peer(), host=f"h{number}", mountpoint="/mnt", longest_store_wait_ms=3000 * number)
         (hint,) = hints_with_cause(await call.ok("Activity.Overview"), "store-slow")
@@ -297,15 +298,15 @@ SYMPTOMS = {
     "metadata-slow": {"recent": HEALTHY._replace(meta_s=90)},
     "mount-blocks": {"blocking_s": 2},
     "mount-silent": {"now_s": 110},
-    "request-stuck": {"moment": Moment(longest_wait_ms=11_000)},
+    "request-stuck": {"moment": MountGauges(longest_wait_ms=11_000)},
     "recall-slow": {"now_s": 20},
     "mount-cpu-bound": {"recent": HEALTHY._replace(cpu_s=19)},
-    "cache-disk-out": {"moment": Moment(cache_disks_out=1)},
-    "cache-disk-full": {"moment": Moment(cache_disks_full=1)},
-    "cache-disk-damaged": {"moment": Moment(cache_disks_damaged=1)},
-    "mount-lacks-key": {"moment": Moment(lacks_key=True)},
-    "cache-member-failing": {"moment": Moment(failing_members="h:1")},
-    "other-version": {"moment": Moment(version="{0.1}")},
+    "cache-disk-out": {"moment": MountGauges(cache_disks_out=1)},
+    "cache-disk-full": {"moment": MountGauges(cache_disks_full=1)},
+    "cache-disk-damaged": {"moment": MountGauges(cache_disks_damaged=1)},
+    "mount-lacks-key": {"moment": MountGauges(lacks_key=True)},
+    "cache-member-failing": {"moment": MountGauges(failing_members="h:1")},
+    "other-version": {"moment": MountGauges(version="{0.1}")},
     "log-disk-slow": {"load": ProcessLoad(20, 5, 100, 10)},
     "leader-cpu-bound": {"load": ProcessLoad(20, 19, 100, 0.1)},
     "sessions-nearly-full": {"sessions": 95},
@@ -318,7 +319,7 @@ SYMPTOMS = {
 def test_each_hint_rule_fires_only_for_its_own_symptom(cause):
     session = LiveSession(SessionRecord(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
     session.slow_recall = (10.0, 3.0)
-    mount = hints.MountView(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
+    mount = hints.MountView(session, MountGauges(version=__version__), HEALTHY, 101.0, __version__, 60.0)
     leader = hints.Leader(ProcessLoad(20, 5, 100, 0.1), 10, 100, statistics=True)
     mount, leader = (
         subject._replace(**{k: v for k, v in SYMPTOMS[cause].items() if k in subject._fields}) for subject in (mount, leader)
@@ -341,7 +342,11 @@ async def test_mount_reports_are_rate_limited_except_the_final_one(tmp_path, mon
 
 
 async def test_a_mirror_keeps_the_reports_of_its_mounts(tmp_path):
-    async with sites(tmp_path, "copy") as (source, copy), line(source) as at_source, line(copy) as at_copy:
+    async with (
+        sites(tmp_path, "copy") as (source, copy),
+        admin_connection(source) as at_source,
+        admin_connection(copy) as at_copy,
+    ):
         peer = await copy.peer()
         await report(peer, host="far", read_bytes=7)
         await mkdir(peer, b"d")
@@ -353,7 +358,7 @@ async def test_a_mirror_keeps_the_reports_of_its_mounts(tmp_path):
 
 
 async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(tmp_path, monkeypatch):
-    async with secured(tmp_path) as site, line(site.admin) as call:
+    async with secured(tmp_path) as site, admin_connection(site.admin) as call:
         await site.admin.make_volume()
         for _ in range(2):
             await site.admin.peer()
@@ -365,7 +370,7 @@ async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(t
 
 
 async def test_nothing_is_counted_when_statistics_are_off(tmp_path):
-    async with serving(tmp_path, statistics=False) as harness, line(harness) as call:
+    async with serving(tmp_path, statistics=False) as harness, admin_connection(harness) as call:
         peer = await harness.peer()
         await mkdir(peer, b"d")
         await report(peer, read_bytes=7)
@@ -377,7 +382,7 @@ async def test_nothing_is_counted_when_statistics_are_off(tmp_path):
 
 
 async def test_the_usage_history_survives_a_restart_corruption_and_a_full_disk(tmp_path, monkeypatch):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await harness.make_volume("other", capacity_inodes=11)
         for volume in ("vol", "other"):
             (first,) = {sample.inodes for sample in (await call.ok("Activity.History", volume=volume)).samples}
@@ -387,7 +392,7 @@ async def test_the_usage_history_survives_a_restart_corruption_and_a_full_disk(t
     damaged[30] ^= 1
     history_file.write_bytes(damaged)
     monkeypatch.setattr(history.UsageHistory, "run", lambda _: asyncio.sleep(0))
-    async with serving(tmp_path, volume=False) as harness, line(harness) as call:
+    async with serving(tmp_path, volume=False) as harness, admin_connection(harness) as call:
         await until(lambda: harness.server.resources.time.steady_ns() > apart_ns)
         await (await harness.peer(volume="other")).create(b"f")
         assert len((await call.ok("Activity.History", volume="vol")).samples) == 1
@@ -405,7 +410,7 @@ async def test_the_usage_history_survives_a_restart_corruption_and_a_full_disk(t
 async def test_a_jobs_rates_are_summed_over_its_mounts_and_invalid_values_ignored(tmp_path):
     job = {"uid": 7, "job": "job 12", "operations_per_s": 1, "written_bytes_per_s": 50}
     invalid_users = [{"operations_per_s": math.nan}, job | {"read_bytes_per_s": -1}, {"job": "x" * 999}]
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await report(await harness.peer(), users=[{"uid": 8, "operations_per_s": 30}, job])
         await report(await harness.peer(), users=[job, *invalid_users])
         users = (await call.ok("Activity.Overview")).users

@@ -11,7 +11,7 @@ import pytest
 from bench.sessions.reports import latency
 from keelfs.core.model import StateSettings
 from keelfs.metaserver.activity import history
-from keelfs.metaserver.activity.directories import Growth, explaining
+from keelfs.metaserver.activity.directories import Growth, growth_sources
 from keelfs.metaserver.activity.history import UsageSample
 from keelfs.metaserver.activity.mount_reports import GAUGE_MAX, REPORT_BYTES_MAX, TEXT_CHARS_MAX, MountReports
 from keelfs.metaserver.activity.sampler import RUN, Sampler
@@ -119,7 +119,7 @@ def test_growth_is_attributed_to_the_deepest_directory_that_explains_it(written:
     growths = [
         Growth(1, ino[path], ino[path.rpartition("/")[0]] if path else 0, size, 0) for path, size in subtree_bytes.items()
     ]
-    assert sorted([growth.ino for growth in explaining(growths)]) == sorted([ino[path] for path in expected])
+    assert sorted([growth.ino for growth in growth_sources(growths)]) == sorted([ino[path] for path in expected])
 
 
 def test_the_usage_history_is_bounded_and_keeps_recent_samples_in_full() -> None:

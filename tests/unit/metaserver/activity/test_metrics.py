@@ -27,7 +27,7 @@ from tests.kit.servers.mirrored import sites
 from tests.kit.servers.scraping import Row, documented, scrape, scrape_at
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import let_pass, until
-from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.admin_calls import admin_connection
 from tests.unit.metaserver.working import mkdir, report, write
 
 NODE_HEADINGS = ("Every process", "Every node")
@@ -55,7 +55,7 @@ def test_the_metrics_reference_lists_exactly_the_declared_metrics(groups, headin
 
 
 async def test_a_leader_has_every_documented_metric(tmp_path):
-    async with secured(tmp_path, sessions_max=1) as site, line(site.admin) as call:
+    async with secured(tmp_path, sessions_max=1) as site, admin_connection(site.admin) as call:
         await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
         await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
@@ -63,7 +63,7 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         peer = await site.admin.peer()
         await call.ok("Admin.SetQuota", account={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
         await call.ok("Admin.SetQuota", account={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
-        await site.server.leader_state.limit_survey.look()
+        await site.server.leader_state.limit_survey.run_once()
         await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5, store_retries=3, store_hedged=2)
         for name in ("stranger", "admin"):
             with pytest.raises(Disconnected):
@@ -101,7 +101,7 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
 
 async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkeypatch):
     monkeypatch.setattr(totals, "LABELS_MAX", 1)
-    async with serving(tmp_path / "data") as harness, line(harness) as call:
+    async with serving(tmp_path / "data") as harness, admin_connection(harness) as call:
         for name in "bc":
             await harness.make_volume(name)
         metrics = await scrape(harness.server)
@@ -122,7 +122,7 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
 
 
 async def test_a_mirror_exports_its_metrics_and_its_lag_grows_while_the_source_is_down(tmp_path):
-    async with sites(tmp_path, "copy") as (source, copy), line(copy) as call:
+    async with sites(tmp_path, "copy") as (source, copy), admin_connection(copy) as call:
         assert (await scrape(copy.server))("keelfs_mirror_data_pending_bytes") is None
         await call.ok("Mirror.SetStore", url="file:///copies")
         position = mirror.find(copy.server.store)
@@ -174,7 +174,7 @@ async def test_a_bogus_mount_report_affects_no_other_volume_and_breaks_no_scrape
 
 async def test_volumes_beyond_the_label_limit_share_one_monotonic_series(tmp_path, monkeypatch):
     monkeypatch.setattr(totals, "LABELS_MAX", 3)
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         for name in "bcde":
             await harness.make_volume(name, capacity_bytes=1 << 30)
             await report(await harness.peer(volume=name), read_bytes=5)
@@ -232,7 +232,7 @@ async def test_concurrent_scrapes_share_one_collection():
 
 
 async def test_volume_usage_matches_df_and_trash_is_reported_separately(tmp_path):
-    async with serving(tmp_path, volume=False) as harness, line(harness) as call:
+    async with serving(tmp_path, volume=False) as harness, admin_connection(harness) as call:
         await harness.make_volume(capacity_bytes=1 << 20, trash_days=1)
         peer = await harness.peer()
         await write(peer, peer.root, 15 << 16)

@@ -46,7 +46,7 @@ async def test_a_raft_group_omitted_by_one_restore_is_omitted_by_the_next(bucket
     latest, earlier = bucket.archive.volumes()
     assert ([entry.group for entry in latest if entry.group == 2], earlier[-1].group) == ([], 2)
     async with bucket.served(tmp_path / "earlier") as site:
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
     assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []
     assert list((await bucket.restore(tmp_path / "again")).wall_ns) == [1]
 
@@ -92,7 +92,7 @@ async def test_deleting_backups_checks_for_a_live_cluster_at_its_latest_addresse
 async def test_repeating_an_interrupted_format_sets_up_backups(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_setup, "usual_file", lambda name: tmp_path / name)
+    monkeypatch.setattr(backup_setup, "key_file", lambda name: tmp_path / name)
     async with serving(tmp_path / "data", volume=False) as site:
         await site.make_volume(store=bucket.store.url)
         for store, expected in ((f"file://{tmp_path}/other", ""), (bucket.store.url, bucket.store.url)):
@@ -149,9 +149,9 @@ async def test_switching_to_an_incomplete_archive_copy_adds_a_base_and_ends_the_
         assert copy.store.url in bucket.archive.ending()
         assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
         await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
-        await copy.has_all(site)
+        await copy.assert_restorable(site)
         await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/alias", KEY))
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert not bucket.archive.ending(), "a restore would refuse the backups to which the cluster has returned"
 
 
@@ -169,13 +169,13 @@ async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address
             await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
             assert not (await ask(site, lambda client: client.status())).backup.has_state
     async with bucket.served(tmp_path / "data") as site:
-        await copy.has_all(site)
+        await copy.assert_restorable(site)
 
 
 async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
     """Restore a backup of the volume as a copy, and return the name of the store from which the copy reads its data."""
     archive = source.OpenedArchive(bucket.archive, bucket.store.url)
-    chosen_backup = source.chosen(archive, "vol", backup)
+    chosen_backup = source.select_backup(archive, "vol", backup)
     outcome = await ask(site, lambda client: volume_restore.restore(archive, chosen_backup, 0, client, "copy", silent))
     return store_owner.store_urls(outcome.loaded.volume)[0].rpartition("/")[2]
 
@@ -230,7 +230,7 @@ async def test_restoring_a_copy_is_refused_during_a_store_move(bucket: Bucket, t
         assert await store_of_copy(site, bucket, before) == bucket.path.name
         await ask(site, lambda client: moving.move(client, "vol", new, print, settle_s=0))
         archive = source.OpenedArchive(bucket.archive, bucket.store.url)
-        chosen_backup = source.chosen(archive, "vol", during)
+        chosen_backup = source.select_backup(archive, "vol", during)
         outcome = await ask(site, lambda client: volume_restore.restore(archive, chosen_backup, 0, client, "second", silent))
         assert store_owner.store_urls(outcome.loaded.volume) == [new]
         assert "unless that move has finished" in outcome.loaded.warnings[0]

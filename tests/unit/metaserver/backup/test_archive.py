@@ -215,7 +215,7 @@ def test_a_volume_that_moves_while_its_backups_are_listed_is_found(
 def test_the_error_for_a_missing_latest_backup_names_the_newest_backup(archive: Archive) -> None:
     _, newest = add_backup(archive, 1), add_backup(archive, 2)
     with pytest.raises(ClientError, match=f"no backup latest .* newest is {newest.name}"):
-        source.chosen(source.OpenedArchive(archive, archive.store.url), "private-volume", "latest")
+        source.select_backup(source.OpenedArchive(archive, archive.store.url), "private-volume", "latest")
 
 
 def test_a_volume_without_an_intact_description_is_found_by_its_uuid(

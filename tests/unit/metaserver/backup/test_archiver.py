@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from keelfs.admin.backup.rehearsal import Rehearsed, rehearse
+from keelfs.admin.backup.rehearsal import RehearsalReport, rehearse
 from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
@@ -42,7 +42,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.disk_images import clone_disk
-from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.raft_groups import groups
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import let_pass_async, until
@@ -51,7 +51,7 @@ from tests.unit.metaserver.fake_cluster import cluster
 
 
 class Outage:
-    """Makes each put fail whose key contains `part`, and counts the failures in `refused`."""
+    """Fails every put whose key contains `part`, and counts the failures in `refused`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.part: str | None = None
@@ -79,7 +79,7 @@ async def set_volume(site: Harness, **changes: int) -> None:
     await ask(site, lambda client: client.set_volume("vol", json.dumps(changes)))
 
 
-async def run_rehearsal(bucket: Bucket, site: Harness) -> Rehearsed:
+async def run_rehearsal(bucket: Bucket, site: Harness) -> RehearsalReport:
     return await ask(site, lambda client: rehearse(bucket.archive, 1, client, silent))
 
 
@@ -103,7 +103,7 @@ async def test_an_idle_cluster_uploads_nothing_until_the_next_change(bucket: Buc
         assert (bucket.keys(), (await status(site)).backup.lag_ms) == (before, 0)
         await bucket.write(await site.peer(), 1)
         await until(lambda: len(bucket.keys()) > len(before), "an upload that nobody has asked for")
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 @pytest.mark.full
@@ -190,7 +190,7 @@ async def test_a_restart_continues_the_timeline_unless_the_changelog_is_trimmed(
         await bucket.write(await site.peer(), 1)
         await back_up(site)
     async with bucket.served(tmp_path / "data") as site:
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert len(bucket.archive.bases()) == 1
         outage.part = "_backups"
         await bucket.write(await site.peer(), 2)
@@ -205,7 +205,7 @@ async def test_a_restart_continues_the_timeline_unless_the_changelog_is_trimmed(
         await outage.wait_for_failures()
         outage.part = None
         await until(lambda: not site.server.leader_state.archiver.error)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert (len(bucket.timelines()), await bucket.files_of_backups()) == (2, [{1}])
         assert await ask(site, lambda client: client.kept_for_backups("vol")) == 0
 
@@ -234,7 +234,7 @@ async def test_old_bases_are_pruned_and_every_listed_backup_stays_restorable(
         await until(lambda: bucket.archive.bases()[0] > first and bucket.archive.segments(1)[0].after > first.at, "pruning")
         await until(lambda: len(bucket.archive.bases()) <= 4)
         assert await bucket.files_of_backups() == [{1, 2, 3}, {1, 2, 3, 4, 5}]
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 @pytest.mark.full
@@ -404,7 +404,7 @@ async def test_a_restore_falls_back_from_a_damaged_base_and_a_rehearsal_reports_
         rehearsal = await run_rehearsal(bucket, site)
         assert (rehearsal.errors, rehearsal.warnings, rehearsal.is_compared, rehearsal.objects) == ([], [], True, 2)
         bucket.file(damaged.format(bucket.archive.bases()[-1].path)).write_bytes(b"rot")
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert "using an older base" in capsys.readouterr().err
         assert "is damaged" in (await run_rehearsal(bucket, site)).errors[0]
 
@@ -423,7 +423,7 @@ async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: 
             nodes.log.lead(new)
             outage.part = None
             await until(lambda new=new: nodes.leader_state(new) and nodes.leader_state(new).archiver.timeline)
-            await bucket.has_all(nodes[new])
+            await bucket.assert_restorable(nodes[new])
         assert len(bucket.archive.bases()) == 1
         assert await bucket.files_of_backups() == [set(), {0}, {0, 1}]
 
@@ -466,7 +466,7 @@ async def assert_backup_data_is_kept(bucket: Bucket, site: Harness, number: int)
 
     The state of `site` is from before `make_later_changes`.
     """
-    await bucket.has_all(site)
+    await bucket.assert_restorable(site)
     await remove(peer := await site.peer(), 1)
     await wait_for_pending_deletion(site)
     await flush(site)
@@ -489,7 +489,7 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
     async with bucket.served(tmp_path / "lost", **node) as site:
         await until(lambda: site.server.leader_state)
         await make_later_changes(bucket, site)
-    await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
+    await asyncio.to_thread(node_directory.recover_alone, tmp_path / "survivor")
     async with bucket.served(tmp_path / "survivor", **node) as site:
         await until(lambda: site.server.leader_state)
         await assert_backup_data_is_kept(bucket, site, number)
@@ -501,7 +501,7 @@ async def test_a_forced_promotion_keeps_all_backups_and_the_old_source_stops_upl
         number = await bucket.write(peer := await site.peer(), 1)
         await peer.send(pb.ClientFrame(detach=True))
         await peer.ending()
-        copied(site, tmp_path / "mirror")
+        create_mirror_data(site, tmp_path / "mirror")
         await make_later_changes(bucket, site)
     async with bucket.served(tmp_path / "mirror") as site:
         assert len(bucket.timelines()) == 1
@@ -558,7 +558,7 @@ async def test_the_archive_stays_restorable_after_corruption_that_its_base_lacks
             assert not (await site.server.leader_state.writes.call(repair)).errno
         else:
             await fail_on(peer, ino)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 @pytest.mark.full
@@ -583,13 +583,13 @@ async def test_in_quarantine_only_new_damage_begins_another_timeline(bucket: Buc
         else:
             await peer.send(pb.ClientFrame(detach=True))
             await peer.ending()
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert len(bucket.archive.timelines(1)) == 3
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("met_by", ["an operation", "an offline repair"])
-async def test_damage_ends_the_timeline_also_after_a_restart(
+async def test_metadata_damage_begins_a_new_backup_timeline_even_after_a_restart(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, met_by: str
 ) -> None:
     def repair_offline() -> None:
@@ -609,11 +609,11 @@ async def test_damage_ends_the_timeline_also_after_a_restart(
     outage.part = None
     for _ in range(2):
         async with bucket.served(tmp_path / "data") as site:
-            await bucket.has_all(site)
+            await bucket.assert_restorable(site)
     assert len(bucket.archive.timelines(1)) == 2
 
 
-async def test_damage_ends_the_timeline_also_after_a_failover(
+async def test_metadata_damage_begins_a_new_backup_timeline_even_after_a_failover(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outage = Outage(monkeypatch)
@@ -632,10 +632,10 @@ async def test_damage_ends_the_timeline_also_after_a_failover(
         await until(lambda: nodes.leader_state("n2") and not nodes.leader_state("n1"))
         outage.part = None
         await until(lambda: nodes.leader_state("n2").archiver.timeline)
-        await bucket.has_all(nodes["n2"])
+        await bucket.assert_restorable(nodes["n2"])
 
 
-async def test_an_upload_in_progress_stops_before_the_damage(
+async def test_a_log_upload_in_progress_stops_before_the_entry_that_hit_damage(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If it went further, the next leader would find no damage after the end of the timeline, and would continue it."""

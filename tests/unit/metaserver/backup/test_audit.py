@@ -36,18 +36,18 @@ async def status(site: Harness) -> admin_pb2.BackupStatus:
     return reply.backup
 
 
-def flip(file: Path) -> None:
+def flip_bit(file: Path) -> None:
     file.write_bytes((data := file.read_bytes())[:-1] + bytes([data[-1] ^ 1]))
 
 
 LOSSES = {
     "a gap": lambda bucket: bucket.store.delete([bucket.archive.segments(1)[-2].stored.key]),
     "the whole log": lambda bucket: shutil.rmtree(bucket.file("log")),
-    "a changed segment": lambda bucket: flip(bucket.path / bucket.archive.segments(1)[-1].stored.key),
+    "a changed segment": lambda bucket: flip_bit(bucket.path / bucket.archive.segments(1)[-1].stored.key),
     "the base": lambda bucket: bucket.file("bases/1/*/*").unlink(),
-    "a changed base": lambda bucket: flip(bucket.file("bases/1/*/*")),
+    "a changed base": lambda bucket: flip_bit(bucket.file("bases/1/*/*")),
     "a part": lambda bucket: bucket.file("parts/1/*/*/0").unlink(),
-    "a changed part": lambda bucket: flip(bucket.file("parts/1/*/*/0")),
+    "a changed part": lambda bucket: flip_bit(bucket.file("parts/1/*/*/0")),
     "everything": lambda bucket: bucket.store.delete(bucket.keys()),
 }
 
@@ -66,13 +66,13 @@ async def test_a_lost_archive_object_is_reported_until_a_new_base_is_written(
         assert ((await status(site)).error, len(bucket.archive.bases())) == ("", 1)
         LOSSES[loss](bucket)
         slow, auditing = Fault(monkeypatch, "put", "/parts/", hangs=True), asyncio.create_task(audits.audit())
-        await slow.strikes()
+        await slow.wait_for_hits()
         during = await status(site)
         slow.end()
         await auditing
         after = await status(site)
         assert ("writing a new base" in during.error, during.has_state, after.error, after.has_state) == (True, False, "", True)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert (bucket.archive.exists(), [backup.name for backup in source.backups(bucket.archive)]) == (True, ["latest"])
 
 
@@ -161,7 +161,7 @@ async def test_an_audit_does_not_recreate_objects_that_a_successor_has_deleted(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("damage", [Path.unlink, flip])
+@pytest.mark.parametrize("damage", [Path.unlink, flip_bit])
 async def test_a_repair_keeps_the_older_base_that_a_backup_falls_back_to(
     bucket: Bucket, tmp_path: Path, damage: Callable[[Path], None]
 ) -> None:
@@ -186,7 +186,7 @@ async def test_a_new_leader_reports_corruption_that_an_earlier_audit_found(bucke
     async with bucket.served(tmp_path / "data") as site:
         name = await fill(bucket, site, 1)
         await site.peer()  # logs an entry, so that the new base differs from that backup
-        flip(part := bucket.file("parts/1/*/*/0"))
+        flip_bit(part := bucket.file("parts/1/*/*/0"))
         await site.server.leader_state.audits.audit()
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
@@ -194,7 +194,7 @@ async def test_a_new_leader_reports_corruption_that_an_earlier_audit_found(bucke
         await back_up(site)
         await site.server.leader_state.audits.audit()
         assert name in (await status(site)).error
-    flip(part)
+    flip_bit(part)
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
         assert not (await status(site)).error
@@ -211,8 +211,9 @@ def test_an_audit_accepts_a_new_base_written_after_the_clock_went_back() -> None
 
 
 class PagedStore(MemoryStore):
-    """A store that counts listing pages. A page has 10 names instead of 1,000, so the test needs only a hundredth
-    of the log.
+    """A store that counts listing pages.
+
+    A page has 10 names instead of 1,000, so the test needs only a hundredth of the log.
     """
 
     pages = 0

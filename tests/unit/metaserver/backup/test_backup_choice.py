@@ -20,7 +20,7 @@ from keelfs.cli.commands.backup import time_ns
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
 from keelfs.metaserver.backup.inventory import read_listing
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget, choose_base
-from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, is_kept
+from keelfs.objects.garbage import NeededSlices, ObjectKind, SliceSet, is_kept
 from keelfs.objects.key_source import KeyUnusable, key_id
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.local_dir import LocalDir
@@ -123,7 +123,7 @@ def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path
     assert list(archives_in(archive.store)) == [ONE, OTHER], "a restore would choose the other one without asking"
     with pytest.raises(ClientError, match=f"(?s)choose one with --cluster.*{ONE}.*{OTHER}"):
         source.require_choice(archive.store.url, None)
-    with source.in_store(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as opened_archive:
+    with source.open_store_archive(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as opened_archive:
         assert listing_of(opened_archive.archive) == listing_of(archive)
 
 
@@ -132,7 +132,7 @@ def test_a_wrong_recovery_key_is_reported_and_not_mistaken_for_an_empty_archive(
     wrong_key_file, message = save_key(bytes(32), tmp_path / "key"), f"not have the recovery key {key_id(KEY)}"
     with (
         pytest.raises(KeyUnusable, match=message),
-        source.in_store(archive.store.url, "", wrong_key_file),
+        source.open_store_archive(archive.store.url, "", wrong_key_file),
     ):
         pass
 
@@ -200,11 +200,11 @@ def test_slices_from_a_dump_are_kept_while_another_timelines_backup_is_listed() 
     adopted = 1 << ORIGIN_SHIFT | 500
     assert [is_kept(number, 10) for number in (9, 10, adopted)] == [True, False, True]
     assert [is_kept(number, 0) for number in (9, adopted)] == [False, False]
-    needed = Needed(SliceSet(), SliceSet([adopted]), [], 100, origin=1)
+    needed = NeededSlices(SliceSet(), SliceSet([adopted]), [], 100, origin=1)
     assert [needed._replace(kept_below=below).kind(500) for below in (0, 10)] == [ObjectKind.QUEUED, ObjectKind.LIVE]
 
 
 def test_a_slice_is_kept_if_the_backups_of_either_raft_group_need_it() -> None:
-    first, second = (Needed(SliceSet(), SliceSet(), [], 100, kept_below=below) for below in (0, 10))
+    first, second = (NeededSlices(SliceSet(), SliceSet(), [], 100, kept_below=below) for below in (0, 10))
     for combined in (first.joined(second), second.joined(first)):
         assert [combined.kind(9), combined.kind(10)] == [ObjectKind.LIVE, ObjectKind.LEAKED]

@@ -36,7 +36,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.raft.errors import ReplicationError
 from tests.kit.servers.disk_images import clone_disk
-from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness
 from tests.kit.waiting import until
 from tests.unit.metaserver.archived import (
@@ -62,7 +62,7 @@ def archiver(site: Harness) -> Archiver:
     return leader_archiver
 
 
-def data(bucket: Bucket) -> list[str]:
+def data_keys(bucket: Bucket) -> list[str]:
     return [info.key for info in bucket.store.list("vol/")]
 
 
@@ -113,7 +113,7 @@ async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucke
         second = await fill(bucket, site, 2)
         assert [backup.name for backup in bucket.earlier()] == snapshots(site) == [first, second]
         assert later not in archive.timelines(1)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 # --- a cluster that was replaced ---
@@ -126,11 +126,11 @@ async def test_a_replaced_cluster_cannot_end_its_successors_backups_or_delete_it
         await bucket.restore(tmp_path / "new", force=True)
         async with bucket.served(tmp_path / "new") as new:
             await fill(bucket, new, 2)
-            before = bucket.archive.volumes(), data(bucket)
+            before = bucket.archive.volumes(), data_keys(bucket)
             assert not (await ask(old, lambda client: client.set_backups("", b""))).former_archive_ended
             await asyncio.to_thread(destroy_volume, "keel://nowhere/vol", yes=True, force=True, admin_at=old.admin)
             assert not list(reads.volumes(old.server.store))
-            assert (bucket.archive.ending(), bucket.archive.volumes(), data(bucket)) == ("", *before)
+            assert (bucket.archive.ending(), bucket.archive.volumes(), data_keys(bucket)) == ("", *before)
             assert (await ask(new, lambda client: client.set_backups("", b""))).former_archive_ended
             assert bucket.archive.ending() == "its backups were turned off"
 
@@ -208,7 +208,7 @@ async def test_a_second_restore_takes_over_the_archive_from_one_that_never_start
     assert bucket.keys() == before
     async with bucket.served(tmp_path / "second") as site:
         await fill(bucket, site, 2)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert await bucket.files_of_backups() == [{1}, {1, 2}]
 
 
@@ -216,7 +216,7 @@ async def test_a_second_restore_takes_over_the_archive_from_one_that_never_start
 async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_promotion(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "source") as site:
         await fill(bucket, site, 1)
-        copied(site, tmp_path / "mirror")
+        create_mirror_data(site, tmp_path / "mirror")
         restore_point_ns = time.time_ns()
     async with bucket.served(tmp_path / "mirror") as site:
         await promote(site, force=True)
@@ -315,7 +315,7 @@ async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_des
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
         slow = Fault(monkeypatch, "delete", "/volumes/", hangs=True)
         destroying = asyncio.create_task(ask(site, lambda client: client.destroy_volume("vol", force=False)))
-        await slow.strikes()
+        await slow.wait_for_hits()
         await site.peer()
         slow.end()
         with pytest.raises(ClientError, match=r"1 session.* earlier backups were already removed"):
@@ -332,7 +332,7 @@ async def test_the_log_is_archived_but_not_reported_restorable_until_the_first_b
     monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
     slow = Fault(monkeypatch, "put", "/parts/", hangs=True)
     async with bucket.served(tmp_path / "data") as site:
-        await slow.strikes()
+        await slow.wait_for_hits()
         number = await bucket.write(peer := await site.peer(), 1)
         await bucket.write(peer, 2)
         await remove(peer, 1)
@@ -345,7 +345,7 @@ async def test_the_log_is_archived_but_not_reported_restorable_until_the_first_b
         assert [volume.server_loss_text for volume in protection.of_volumes(group, ())] == ["perhaps everything"]
         assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
         slow.end()
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert (await ask(site, lambda client: client.status())).backup.has_state
         assert (await until(lambda: deletable(peer)), len(bucket.archive.bases())) == ([number], 1)
 
@@ -356,13 +356,13 @@ async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
     monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
     slow, fault = Fault(monkeypatch, "put", "/parts/", hangs=True), Fault(monkeypatch, "put", "/log/")
     async with bucket.served(tmp_path / "data") as site:
-        await slow.strikes()
+        await slow.wait_for_hits()
         await bucket.write(await site.peer(), 1)
-        await fault.strikes(3)
+        await fault.wait_for_hits(3)
         fault.end()
         slow.end()
         await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert slow.hits == 1
 
 
@@ -373,10 +373,10 @@ async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
     fault = Fault(monkeypatch, "put", "/parts/")
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
-        await fault.strikes(fault.hits + 3)
+        await fault.wait_for_hits(fault.hits + 3)
         fault.end()
         await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert len(bucket.archive.timelines(1)) == 1
 
 
@@ -388,7 +388,7 @@ async def test_a_failed_pruning_is_reported_and_repeated_without_another_base(
         await new_base(site)
         fault = Fault(monkeypatch, "delete", "/bases/")
         await new_base(site)
-        await fault.strikes()
+        await fault.wait_for_hits()
         await until(lambda: "the bases cannot be renewed: the store refuses" in archiver(site).error, "the report")
         before = bucket.archive.bases()
         fault.end()
@@ -440,7 +440,7 @@ async def test_a_leader_begins_a_new_timeline_if_the_archived_log_has_a_gap(buck
             await fill(bucket, site, number)
     bucket.store.delete([bucket.archive.segments(1)[-2].stored.key])
     async with bucket.served(tmp_path / "data") as site:
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
         assert len(bucket.archive.timelines(1)) == 2
 
 
@@ -477,7 +477,7 @@ async def test_a_new_recovery_key_does_not_get_into_the_former_archive(
             patch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.0)
             slow = Fault(monkeypatch, "list", "/timelines/", hangs=True)  # the check before an upload
             await peer.create(b"file-1")
-            await slow.strikes()
+            await slow.wait_for_hits()
         await ask(site, lambda client: client.set_backups(bucket.store.url, new_key))
         slow.end()
         await flush(site)
@@ -509,7 +509,7 @@ async def test_a_cluster_restored_from_an_archive_without_its_record_continues_i
     shutil.rmtree(bucket.path / "_backups" / "clusters")
     assert not (await bucket.restore(tmp_path / "data")).problems
     async with bucket.served(tmp_path / "data") as site:
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 async def test_a_restore_that_cannot_write_to_the_archive_fails_before_it_reads_a_base(

@@ -1,5 +1,6 @@
-"""The space that old data uses in the trash and in earlier backups, and how it is reported. The server's clocks are
-simulated.
+"""The space that old data uses in the trash and in earlier backups, and how it is reported.
+
+The server's clocks are simulated.
 """
 
 from __future__ import annotations
@@ -66,12 +67,12 @@ class Job:
         self.state, self.leader = site.server.store, site.server.leader_state
         self.volume = reads.volume_by_name(self.state, "vol")
         self.root = self.volume.root
-        self._written: dict[str, str] = {}  # the path of each object's file
+        self._written: dict[str, str] = {}  # maps each object key to the path of its file
 
     def inode(self, path: str) -> Inode:
         return reads.resolve(self.state, self.root, path.encode())
 
-    def place(self, path: str) -> tuple[Any, bytes]:
+    def parent_and_name(self, path: str) -> tuple[Any, bytes]:
         parent, _, name = path.rpartition("/")
         return self.inode(parent).ino, name.encode()
 
@@ -85,26 +86,26 @@ class Job:
         await self.change(set_flags=pb.SetFlags(ino=self.inode(path).ino, flags=flags))
 
     async def mkdir(self, *paths: str) -> None:
-        for parent, name in map(self.place, paths):
+        for parent, name in map(self.parent_and_name, paths):
             await self.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755))
 
     async def remove(self, *paths: str) -> None:
         for path in paths:
-            parent, name = self.place(path)
+            parent, name = self.parent_and_name(path)
             if self.inode(path).is_dir:
                 await self.do(ops.RemoveTree(parent, name, False, ROOT))
             else:
                 await self.change(unlink=pb.Unlink(parent=parent, name=name))
 
     async def write(self, path: str, offset: int = 0) -> None:
-        (parent, name), peer = self.place(path), self.peer
+        (parent, name), peer = self.parent_and_name(path), self.peer
         ids = pb.AllocateIds(kind=ops.SLICE_IDS, count=1)
         created, allocated = await asyncio.gather(peer.create(name, parent), peer.change(allocate_ids=ids))
-        ino, number = ino_of(created), allocated.first_id
-        self._written[key := object_key("vol", number, 0, SIZE)] = path
+        ino, slice_id = ino_of(created), allocated.first_id
+        self._written[key := object_key("vol", slice_id, 0, SIZE)] = path
         self.bucket.store.put(key, [bytes(block.object_bytes(SIZE))])
-        piece = pb.NewSlice(slice=number, size=SIZE, len=SIZE, pos=offset)
-        assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno
+        new_slice = pb.NewSlice(slice=slice_id, size=SIZE, len=SIZE, pos=offset)
+        assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[new_slice]))).errno
         await peer.send(pb.ClientFrame(released=[ino]))
 
     async def wait(self, hours: int) -> None:
@@ -139,7 +140,7 @@ class Job:
         """Return the overheads in the status as (directory, live, in the trash, in snapshots), with sizes in units
         of `SIZE`.
         """
-        await self.leader.overhead_survey.look()
+        await self.leader.overhead_survey.run_once()
         reply = await ask(self.site, lambda client: client.status())
         status.show_server(reply)
         return [
@@ -242,7 +243,7 @@ async def test_backups_keep_nothing_while_the_root_is_excluded(job: Job) -> None
     assert job.stored() == ["after", "before"]
 
 
-async def test_the_status_names_the_directory_above_removed_checkpoints(job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_reports_the_parent_directory_of_removed_checkpoints(job: Job, capsys: pytest.CaptureFixture[str]) -> None:
     await job.mkdir("jobs", "jobs/run")
     await job.write("data")
     for step in range(4):
@@ -266,7 +267,9 @@ async def test_a_growing_log_file_is_not_reported_as_overhead(job: Job) -> None:
     assert await job.overheads() == []
 
 
-async def test_a_log_with_many_extents_does_not_hide_old_checkpoints(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_log_file_with_many_extents_does_not_hide_checkpoint_overhead(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(overhead, "SAMPLE_MAX", 16)
     monkeypatch.setattr(overhead, "RATIO", 1)
     await job.mkdir("run")
@@ -289,7 +292,7 @@ async def test_the_reads_of_the_overhead_survey_do_not_grow_with_the_volume(job:
         for name in names:
             await job.write(str(name))
             await job.remove(str(name))
-        await (survey := overhead.OverheadSurvey(counting := Mock(wraps=job.state))).look()
+        await (survey := overhead.OverheadSurvey(counting := Mock(wraps=job.state))).run_once()
         assert [(entry.trash_bytes, entry.snapshot_bytes) for entry in survey.overheads] == [(names.stop * SIZE,) * 2]
         counts.append(len(counting.mock_calls))
     assert counts[0] == counts[1]

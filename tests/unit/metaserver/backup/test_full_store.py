@@ -28,15 +28,15 @@ from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, del
 @pytest.fixture
 def refused(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """A set of substrings. A put fails with `ObjectStoreFull` if the object's URL contains any of them."""
-    texts, put = set[str](), LocalDir.put
+    substrings, put = set[str](), LocalDir.put
 
     def put_unless_full(store: LocalDir, key: str, parts: Any) -> None:
-        if any(text in f"{store.url}/{key}" for text in list(texts)):
+        if any(text in f"{store.url}/{key}" for text in list(substrings)):
             raise ObjectStoreFull("the quota is reached")
         put(store, key, parts)
 
     monkeypatch.setattr(LocalDir, "put", put_unless_full)
-    return texts
+    return substrings
 
 
 async def two_failed_uploads(site: Harness) -> None:
@@ -52,14 +52,14 @@ async def test_deletions_continue_in_a_full_store_and_backups_recover_afterwards
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         await back_up(site)
-        second = await bucket.write(peer, 2)
+        second_slice = await bucket.write(peer, 2)
         refused.add("/")
         await remove(peer, 1)
         await remove(peer, 2)
-        assert await until(lambda: deletable(peer)) == [second], "the earlier backup keeps the first"
+        assert await until(lambda: deletable(peer)) == [second_slice], "the earlier backup keeps the first"
         refused.clear()
         await until(lambda: not site.server.leader_state.archiver.error)
-        await bucket.has_all(site)
+        await bucket.assert_restorable(site)
 
 
 @pytest.mark.full
@@ -68,15 +68,15 @@ async def test_a_restore_names_the_files_whose_data_is_gone(
     bucket: Bucket, tmp_path: Path, refused: set[str], turns_off: bool
 ) -> None:
     async with bucket.served(tmp_path / "lost") as site:
-        number = await bucket.write(peer := await site.peer(), 1)
+        slice_id = await bucket.write(peer := await site.peer(), 1)
         await bucket.write(peer, 2)
         await flush(site)
         refused.add("/")
         if turns_off:
             await ask(site, lambda client: client.set_backups("", b""))
         await remove(peer, 1)
-        assert await until(lambda: deletable(peer)) == [number]
-        bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/") if f"/{number}_" in info.key])
+        assert await until(lambda: deletable(peer)) == [slice_id]
+        bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/") if f"/{slice_id}_" in info.key])
     refused.clear()
     [problem] = (await bucket.restore(tmp_path / "data")).problems
     assert ("file-1" in problem, "file-2" in problem) == (True, False)
@@ -89,7 +89,7 @@ async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
 ) -> None:
     """Without its changelog, the leader would have to begin a new timeline first, which the full store refuses."""
     async with bucket.served(tmp_path / "data") as site:
-        number = await bucket.write(peer := await site.peer(), 1)
+        slice_id = await bucket.write(peer := await site.peer(), 1)
         name = await back_up(site)
         refused.add("/")
         await remove(peer, 1)
@@ -100,23 +100,25 @@ async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))  # it has new addresses
         await ask(site, lambda client: client.delete_backup(admin_pb2.Backup(uuid=bucket.earlier()[0].uuid, name=name)))
         peer = await site.peer()
-        assert await until(lambda: deletable(peer)) == [number]
+        assert await until(lambda: deletable(peer)) == [slice_id]
         await ask(site, lambda client: client.destroy_volume("vol", force=True, begin_only=True))
         await ask(site, lambda client: client.destroy_volume("vol", force=True))
         assert bucket.archive.volumes() == ([], [])
 
 
 @pytest.mark.full
-async def test_a_backup_that_could_not_be_listed_keeps_no_data(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+async def test_a_backup_whose_description_fails_to_upload_keeps_no_data(
+    bucket: Bucket, tmp_path: Path, refused: set[str]
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
-        number = await bucket.write(peer := await site.peer(), 1)
+        slice_id = await bucket.write(peer := await site.peer(), 1)
         await let_pass_async(1, "a snapshot from the second of the set-up counts as a former archive's")
         refused.add("Z_1_")
         with pytest.raises(ClientError, match="quota"):
             await back_up(site)
         refused.add("/")
         await remove(peer, 1)
-        assert await until(lambda: deletable(peer)) == [number]
+        assert await until(lambda: deletable(peer)) == [slice_id]
 
 
 @pytest.mark.full
@@ -127,8 +129,8 @@ async def test_a_full_backup_store_holds_deletions_unless_the_data_store_is_full
     other = Bucket(tmp_path / "other")
     async with bucket.served(tmp_path / "data") as site:
         await ask(site, lambda client: client.set_backups(other.store.url, KEY))
-        number = await bucket.write(peer := await site.peer(), 1)
-        second = await bucket.write(peer, 2)
+        first_slice = await bucket.write(peer := await site.peer(), 1)
+        second_slice = await bucket.write(peer, 2)
         refused.add(other.store.url)
         await remove(peer, 1)
         assert await until(lambda: ask(site, lambda client: list(client.kept_data("vol").held))) == [
@@ -138,13 +140,13 @@ async def test_a_full_backup_store_holds_deletions_unless_the_data_store_is_full
         assert not await deletable(peer)
         refused.add("/")
         monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 1.0)
-        assert await until(lambda: deletable(peer)) == [number]
+        assert await until(lambda: deletable(peer)) == [first_slice]
         refused.remove("/")
         await let_pass_async(1, "the last test of the store to expire")
         await two_failed_uploads(site)
         await remove(peer, 2)
         await two_failed_uploads(site)
-        assert second not in await deletable(peer)
+        assert second_slice not in await deletable(peer)
 
 
 @pytest.mark.full
@@ -239,7 +241,7 @@ async def test_deletions_held_for_a_mirror_are_reported_only_after_a_long_lag(bu
         assert held_bytes == [[], [5000]]
 
 
-def test_a_base_that_does_not_fit_leaves_no_parts(bucket: Bucket, refused: set[str]) -> None:
+def test_a_base_upload_to_a_full_store_leaves_no_parts_behind(bucket: Bucket, refused: set[str]) -> None:
     refused.add("/bases/")
     with pytest.raises(ObjectStoreFull):
         Archive(bucket.store, "0" * 16, KEY).add_base(1, "000001-00000000", 1, changelog_pb2.ArchivedBase(), [b"state"])

@@ -103,7 +103,7 @@ class History:
         return None
 
     def has_trace_of(self, state: State) -> bool:
-        """Whether any name shows that the log has reached this state."""
+        """Return whether the name of any object in the archive shows that the log has reached `state`."""
         ends = [(segment.timeline, segment.last) for segment in self.archive.segments(1)]
         ends += [(base.timeline, base.at) for base in self.archive.bases(1)]
         ends += [(backup.timeline, backup.at) for backup in self.backups]

@@ -6,21 +6,21 @@ import pytest
 
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Base, Earlier
-from keelfs.metaserver.backup.retention import Kept, expired, time_in_name
+from keelfs.metaserver.backup.retention import AgedBackup, expired, time_in_name
 
 HOUR = 3600
 DAY = 24 * HOUR
 
 
-def backups_at(*hours: float, now: float) -> list[Kept]:
-    return [Kept(number, time_in_name(hour * HOUR), (now - hour) * HOUR) for number, hour in enumerate(hours)]
+def backups_at(*hours: float, now: float) -> list[AgedBackup]:
+    return [AgedBackup(number, time_in_name(hour * HOUR), (now - hour) * HOUR) for number, hour in enumerate(hours)]
 
 
 def after_each_hour(hours: int, count: int) -> list[list[int]]:
     """Simulate hourly backups. For each hour, return the creation hours of the backups that remain."""
     history: list[list[int]] = [[]]
     for now in range(hours):
-        backups = [Kept(hour, time_in_name(hour * HOUR), (now - hour) * HOUR) for hour in (*history[-1], now)]
+        backups = [AgedBackup(hour, time_in_name(hour * HOUR), (now - hour) * HOUR) for hour in (*history[-1], now)]
         old = expired(backups, count, HOUR)
         history.append([backup.number for backup in backups if backup not in old])
     return history[1:]
@@ -41,7 +41,7 @@ def test_a_third_of_the_backup_count_is_used_for_daily_backups(count: int, retai
 
 @pytest.mark.parametrize("wrong_s", [1.0, 1e10])
 def test_a_wrong_clock_does_not_change_which_backups_are_the_newest(wrong_s: float) -> None:
-    backups = [Kept(number, time_in_name(at_s), 0) for number, at_s in enumerate((1e9, wrong_s, 1e9 + HOUR))]
+    backups = [AgedBackup(number, time_in_name(at_s), 0) for number, at_s in enumerate((1e9, wrong_s, 1e9 + HOUR))]
     assert expired(backups[:2], 1, HOUR) == backups[:1]
     assert expired(backups, 1, HOUR) == backups[:2]
     assert expired(backups, 24, HOUR) == []
@@ -56,12 +56,12 @@ def test_the_backups_of_an_idle_volume_expire_except_the_last() -> None:
 
 
 def test_a_backup_of_unknown_age_expires_only_once_a_later_backup_is_too_old() -> None:
-    lost, old = Kept(1, time_in_name(0), None), Kept(2, time_in_name(HOUR), 9 * DAY)
+    lost, old = AgedBackup(1, time_in_name(0), None), AgedBackup(2, time_in_name(HOUR), 9 * DAY)
     assert expired([lost, lost._replace(number=2)], 24, HOUR) == []
     assert expired([lost, old], 24, HOUR) == [lost]
 
 
-def test_a_base_is_due_when_the_log_has_half_its_size() -> None:
+def test_a_new_base_is_due_when_the_log_reaches_half_the_size_of_the_last() -> None:
     sizes = [(0, retention.LOG_BYTES_MIN - 1), (0, retention.LOG_BYTES_MIN), (1 << 30, (1 << 29) - 1), (1 << 30, 1 << 29)]
     assert [retention.is_base_due(*pair) for pair in sizes] == [False, True, False, True]
 

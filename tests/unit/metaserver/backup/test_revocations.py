@@ -22,7 +22,7 @@ from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import Grant, Mode, Role
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.object_store import ObjectStoreError
-from tests.kit.servers.mirrored import copied
+from tests.kit.servers.mirrored import create_mirror_data
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.metaserver.archived import Bucket, flush
@@ -35,7 +35,7 @@ def add_grant_op(name: str, **terms: Any) -> ops.AddGrant:
 
 
 async def archive(site: Harness, *changes: ops.Op) -> int:
-    """Apply the changes, wait for the backups, and return the time."""
+    """Apply `changes`, wait until they are archived, and return the current time in nanoseconds."""
     for change in changes:
         assert not (await site.server.leader_state.writes.call(change)).errno
     await flush(site)
@@ -46,7 +46,7 @@ async def test_a_revocation_warns_about_backups_and_mirrors_that_lack_it(
     tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def revoke(name: str, wait_s: float) -> str:
-        monkeypatch.setattr(revoking, "COPIED_S", wait_s)
+        monkeypatch.setattr(revoking, "COPY_TIMEOUT_S", wait_s)
         await asyncio.to_thread(commands.revoke, name, f"keel://{site.listen}", admin_at=site.admin)
         return capsys.readouterr().err
 
@@ -55,7 +55,7 @@ async def test_a_revocation_warns_about_backups_and_mirrors_that_lack_it(
 
     async with bucket.served(tmp_path / "data") as site:
         await archive(site, add_grant_op("eve"), add_grant_op("bob"))
-        copied(site, tmp_path / "mirror")
+        create_mirror_data(site, tmp_path / "mirror")
         async with serving(tmp_path / "mirror", volume=False) as mirror:
             await until(lambda: list(site.server.leader_state.followed_by.progress()))
             assert "warning" not in await revoke("bob", DEADLINE_S)
@@ -76,8 +76,8 @@ def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
     client.grants = lambda name: Mock(grants_json=has_grant and name == grants.NODE + "n3" and not client.remove_member.called)
     client.missing_copies = lambda: Mock(backups=client.remove_member.called, mirrors=[])
     monkeypatch.setattr(members, "cluster_client", lambda *_: nullcontext(client))
-    monkeypatch.setattr(groups, "with_member", lambda *_: {})
-    monkeypatch.setattr(revoking, "COPIED_S", 0)
+    monkeypatch.setattr(groups, "groups_with_member", lambda *_: {})
+    monkeypatch.setattr(revoking, "COPY_TIMEOUT_S", 0)
     members.remove("n3")
     assert ("the node's grant is in effect, but not backed up yet" in capsys.readouterr().err) == has_grant
 
@@ -100,7 +100,7 @@ async def test_a_restore_to_an_earlier_time_keeps_later_revocations(tmp_path: Pa
         (bucket.path / segment.stored.key).write_bytes(b"damaged")
     assert "for: narrowed, revoked" in "".join((await bucket.restore(tmp_path / "new", until_ns=until_ns)).summary())
     async with bucket.served(tmp_path / "new") as site:
-        modes = {grant.name: grant.mode for grant in grant_table.every(site.server.store) if grant.role is Role.MOUNT}
+        modes = {grant.name: grant.mode for grant in grant_table.all_grants(site.server.store) if grant.role is Role.MOUNT}
         assert modes == {"narrowed": Mode.READ_ONLY, "widened": Mode.READ_ONLY, "back": Mode.READ_WRITE}
         assert revoked_tokens.contains(site.server.store, TOKEN)
 
@@ -114,7 +114,7 @@ async def test_grants_missing_after_a_too_early_restore_do_not_count_as_revoked(
         await archive(site, ops.RevokeGrant("eve"))
     await bucket.restore(tmp_path / "second", until_ns=until_ns)
     async with bucket.served(tmp_path / "second") as site:
-        assert [grant.name for grant in grant_table.every(site.server.store)] == ["admin", "bob"]
+        assert [grant.name for grant in grant_table.all_grants(site.server.store)] == ["admin", "bob"]
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ async def test_grants_missing_after_a_too_early_restore_do_not_count_as_revoked(
         ("snapshots", True, False),
     ],
 )
-def test_each_term_can_narrow_a_grant(term: str, wider: Any, narrower: Any) -> None:
+def test_a_grant_includes_narrower_grants_but_not_wider_ones(term: str, wider: Any, narrower: Any) -> None:
     grant = Grant("eve", Role.MOUNT, "vol", users=(1,), groups=(1,))
     wide, narrow = replace(grant, **{term: wider}), replace(grant, **{term: narrower})
     assert includes(wide, narrow)

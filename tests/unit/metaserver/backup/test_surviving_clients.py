@@ -22,7 +22,7 @@ from keelfs.client.operations import FATTR_SIZE, Caller
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
-from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness
 from tests.kit.waiting import until
 from tests.unit.metaserver.archived import Bucket, flush
@@ -64,7 +64,7 @@ async def test_after_a_rollback_writers_get_eio_and_leave_no_zero_filled_gaps(
             await flush(site)
             until_ns = time.time_ns()
             if rollback == "promotion":
-                copied(site, new)
+                create_mirror_data(site, new)
             elif rollback == "old disk":
                 async with site.server.resources.pressure.paused():
                     clone_disk(old, new)
@@ -137,7 +137,7 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:
             await flush(site)
-            copied(site, tmp_path / "mirror")
+            create_mirror_data(site, tmp_path / "mirror")
             mirror = await servers.enter_async_context(bucket.served(tmp_path / "mirror"))
             writer = await connect(mirror, clients)
             await store(log := await open_file(writer, b"log"), 0, b"kept")

@@ -44,6 +44,7 @@ async def checkpoint(harness):
 
 
 async def refused(call):
+    """Consume a stream that must fail. Return its status code, its `keelfs-reason` and all its trailers."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         async for _ in call:
             pass

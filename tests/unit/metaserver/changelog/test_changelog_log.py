@@ -1,5 +1,8 @@
-"""The changelog of a node is compared with a list of the applied entries. Through checkpoints, power losses, full disks,
-installed state images and trims, a reader gets exactly what follows its position, or the first index that is kept."""
+"""Compare a node's changelog with a list of the applied entries.
+
+Despite checkpoints, power losses, full disks, installed state images and trims, a reader gets either exactly the records after
+its position, or an error with the first retained index.
+"""
 
 from __future__ import annotations
 

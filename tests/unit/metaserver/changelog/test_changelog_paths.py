@@ -56,21 +56,23 @@ class LoggedState:
         self.state = Applier(self.store, changelog=self.log)
         self.index = 0
         self.paths: dict[int, tuple[bytes, bytes]] = {}
-        self.service("create_volume", raft_pb2.CreateVolume(name="vol", settings_json='{"store":"file:///x"}', mode=0o755))
+        self.apply_service_op(
+            "create_volume", raft_pb2.CreateVolume(name="vol", settings_json='{"store":"file:///x"}', mode=0o755)
+        )
         self.volume = reads.volume_by_name(self.store, "vol")
         open_session = raft_pb2.OpenSession(
             volume_id=self.volume.id, root=self.volume.root, secret=b"s" * 32, client="host:/mnt"
         )
-        self.session = self.service("open_session", open_session).first
+        self.session = self.apply_service_op("open_session", open_session).first
         self.requests: list[meta_pb2.Request] = []
 
-    def service(self, kind: str, op: Any) -> ops.Result:
+    def apply_service_op(self, kind: str, op: Any) -> ops.Result:
         return self._apply([raft_pb2.Item(**{kind: op})])[0]
 
     def change(self, **op: Any) -> ops.Result:
-        return self.together([meta_pb2.Request(**op)])[0]
+        return self.apply_batch([meta_pb2.Request(**op)])[0]
 
-    def together(self, requests: list[meta_pb2.Request]) -> Sequence[ops.Result]:
+    def apply_batch(self, requests: list[meta_pb2.Request]) -> Sequence[ops.Result]:
         """Apply `requests` as one log entry."""
         numbered = enumerate(requests, len(self.requests) + 1)
         self.requests += requests
@@ -175,7 +177,7 @@ async def test_paths_do_not_depend_on_which_changes_share_an_entry(steps: Any) -
     for step_args in steps:
         step(apart, *step_args)
     start = joined.index
-    joined.together(apart.requests)
+    joined.apply_batch(apart.requests)
     assert [(change.path, change.new_path) for change in await joined.read_changes(start)] == list(apart.paths.values())
 
 
@@ -204,13 +206,13 @@ async def test_the_path_of_a_step_reflects_earlier_steps_of_the_same_run() -> No
     ]
 
 
-async def test_a_directory_that_has_left_a_subtree_is_outside_for_the_rest_of_the_entry() -> None:
+async def test_a_subtree_filter_excludes_a_directory_moved_out_earlier_in_the_entry() -> None:
     state = LoggedState()
     root = state.volume.root
     watched = state.change(mkdir=meta_pb2.MkDir(parent=root, name=b"watched")).inode.ino
     leaving = state.change(mkdir=meta_pb2.MkDir(parent=watched, name=b"leaving")).inode.ino
     start = state.index
-    state.together(
+    state.apply_batch(
         [
             meta_pb2.Request(rename=meta_pb2.Rename(parent=watched, name=b"leaving", parent2=root, name2=b"left")),
             meta_pb2.Request(mkdir=meta_pb2.MkDir(parent=leaving, name=b"secret")),
@@ -275,7 +277,7 @@ async def test_changes_never_include_file_contents_or_secrets() -> None:
     state.change(setxattr=meta_pb2.SetXattr(ino=inode.ino, name=b"user.password", value=b"hunter2"))
     piece = meta_pb2.NewSlice(slice=1, size=7, len=7, data=b"hunter2")
     state.change(commit_slices=meta_pb2.CommitSlices(ino=inode.ino, slices=[piece]))
-    state.service("close_session", raft_pb2.CloseSession(session=state.session))
+    state.apply_service_op("close_session", raft_pb2.CloseSession(session=state.session))
     changes = await state.read_changes()
     assert "hunter2" not in str(changes)
     assert "ssss" not in str(changes)
@@ -300,7 +302,7 @@ async def test_every_operation_can_be_described(kind: str) -> None:
     inner = meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields if kind == "client" else (None,)
     describer, filtered_describer = (
         Describer(state.store, state.log.history, PastPaths(state.store, state.log.history), change_filter)
-        for change_filter in (ChangeFilter(), ChangeFilter(done=True))
+        for change_filter in (ChangeFilter(), ChangeFilter(effective_only=True))
     )
     from keelfs.protos import changelog_pb2
 

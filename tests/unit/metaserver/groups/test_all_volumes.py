@@ -78,7 +78,7 @@ async def test_destroy_warns_of_a_junction_in_another_group(tmp_path: Path, caps
 
 
 async def test_listing_a_tokens_volumes_fails_if_one_of_their_groups_is_down(tmp_path: Path) -> None:
-    def reached(client: AdminClient) -> list[str]:
+    def reachable_volumes(client: AdminClient) -> list[str]:
         client.election_s = 0
         return [attachment.volume for attachment in junction.reachable(client, "top", b"", is_lenient=True)]
 
@@ -86,7 +86,7 @@ async def test_listing_a_tokens_volumes_fails_if_one_of_their_groups_is_down(tmp
         for name, group, below in (("top", 1, "data"), ("data", 2, "missing")):
             await cluster.create(name, group)
             await cluster.admin(lambda client: client.set_junction(name, b"j", below))  # noqa: B023
-        assert await cluster.admin(reached) == ["data", "missing"]
+        assert await cluster.admin(reachable_volumes) == ["data", "missing"]
         await cluster.stop(2)
         with pytest.raises(ClientError, match="cannot list the junctions of volume data"):
-            await cluster.admin(reached)
+            await cluster.admin(reachable_volumes)

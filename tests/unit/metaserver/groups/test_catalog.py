@@ -31,7 +31,7 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.granted import secured
 from tests.kit.servers.raft_groups import Groups, groups, mkdir
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.token_site import LIMIT, signed
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token
 
 
 async def grant(cluster: Groups, new_grant: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:
@@ -213,7 +213,7 @@ async def test_a_repair_of_the_catalog_reaches_every_group(tmp_path: Path) -> No
 
 
 @pytest.mark.full
-async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
+async def test_a_group_that_misses_a_revocation_is_reported_and_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with groups(tmp_path, 2) as cluster:
@@ -225,7 +225,7 @@ async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
                 await revoke(cluster, "ann")
         assert "have not confirmed" in (await grant(cluster, Grant("bob", Role.OPERATOR))).warnings[0]
         store = (await cluster.start(2)).server.store
-        await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN, Grant("bob", Role.OPERATOR)])
+        await until(lambda: list(grant_table.all_grants(store)) == [grant_table.FIRST_ADMIN, Grant("bob", Role.OPERATOR)])
 
 
 @pytest.mark.full
@@ -254,7 +254,7 @@ async def test_a_new_group_denies_all_clients_until_it_has_copied_the_grants(tmp
             await cluster.admin(lambda client: client.status(), at=2)
         await cluster.admin(lambda client: client.set_group(), name="root")
         await until(lambda: catalog.exists(store))
-        assert list(grant_table.every(store)) == [Grant("root", Role.ADMIN)]
+        assert list(grant_table.all_grants(store)) == [Grant("root", Role.ADMIN)]
 
 
 @pytest.mark.full
@@ -284,7 +284,7 @@ async def test_a_token_revocation_reaches_even_a_group_that_was_down(tmp_path: P
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 2)
         limit, site = LIMIT | {"name": "admin", "volume": "a", "path": ""}, cluster.sites[2]
-        first, second = (signed(site.certs, "admin", limit=limit, jti=token_id) for token_id in "ab")
+        first, second = (signed_token(site.certs, "admin", limit=limit, jti=token_id) for token_id in "ab")
         peer = await site.admin.stranger().attach("a", token=first)
         await cluster.admin(lambda client: client.revoke_token(first), at=2)
         assert (await peer.ending())[1] == "denied"

@@ -60,7 +60,7 @@ def test_a_new_leader_contributes_only_to_the_timeline_periods_it_has_seen() -> 
     assert [(period.operations_per_s, period.p99_s) for period in joined] == [(1, 0.1)] * 3 + [(11, 2)] * 2
 
 
-def test_a_page_of_mounts_may_lie_beyond_a_groups_first_page() -> None:
+def test_mounts_are_paginated_across_groups_beyond_each_groups_page_limit() -> None:
     def connect(addresses: tuple[str, ...]) -> nullcontext[SimpleNamespace]:
         group_mounts = [pb.Mount(session=n) for n in range(int(addresses[0]), 2400, 2)]
 
@@ -91,7 +91,8 @@ def test_health_reports_a_dead_machine_once_and_a_leaderless_group_first() -> No
     for fake in fakes:
         fake.silent.add("n3")
     first, *others = [
-        replace(cluster_view.look([admin_of("n1")], fake_group.connect), group=n) for n, fake_group in enumerate(fakes, 1)
+        replace(cluster_view.query_group([admin_of("n1")], fake_group.connect), group=n)
+        for n, fake_group in enumerate(fakes, 1)
     ]
     verdict = judge(replace(first, others=tuple(others)))
     assert verdict.level is Level.DOWN

@@ -34,7 +34,7 @@ async def view_of(cluster: Groups) -> ClusterView:
     def connect(address: str) -> closing[AdminClient]:
         return closing(AdminClient(address, tls=cluster.tls()))
 
-    return await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], connect)
+    return await asyncio.to_thread(cluster_view.query_all_groups, [cluster.listen(1, 1)], connect)
 
 
 def missing_groups(view: ClusterView) -> list[tuple[str, str]]:

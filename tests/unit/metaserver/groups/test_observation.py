@@ -149,7 +149,7 @@ async def test_a_lagging_catalog_copy_shows_in_metrics_and_health(cluster: Group
     await until(lambda: second.leader_state.catalog.behind_s > 0.01)
     assert (await scrape(second))(BEHIND) > 0
     view = await asyncio.to_thread(
-        cluster_view.look_at_groups, [cluster.listen(1, 1)], lambda addresses: connected(cluster, addresses)
+        cluster_view.query_all_groups, [cluster.listen(1, 1)], lambda addresses: connected(cluster, addresses)
     )
     (problem,) = [candidate for candidate in judge(view).problems if candidate.kind is ProblemKind.CATALOG_BEHIND]
     assert problem.text.startswith("Raft group 2: ")
@@ -206,7 +206,7 @@ async def test_the_dashboard_shows_the_other_groups_while_one_hangs(cluster: Gro
 
 
 @pytest.mark.full
-async def test_claims_with_their_own_volumes_spread_over_the_groups(cluster: Groups, tmp_path: Path) -> None:
+async def test_csi_claims_with_their_own_volumes_spread_over_the_groups(cluster: Groups, tmp_path: Path) -> None:
     service, store, path = Controller(), tmp_path / "claims", tmp_path / "csi.sock"
     store.mkdir()
     async with (

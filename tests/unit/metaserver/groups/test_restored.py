@@ -1,4 +1,4 @@
-"""A Raft group that comes back with an old state, while the others have gone on."""
+"""A Raft group is restored to an old state, while the other groups keep their current state."""
 
 from __future__ import annotations
 

@@ -47,13 +47,13 @@ async def test_damaged_catalog_keys_block_neither_revocations_nor_other_volumes(
         await damage(first, keys.grants("bob"))
         await first.revoke("ann")
         store = (await cluster.start(2)).server.store
-        await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN])
+        await until(lambda: list(grant_table.all_grants(store)) == [grant_table.FIRST_ADMIN])
         assert (volume := await cluster.create("sound", 2)).group == 2  # this needs a confirmation from group 2
         assert list(catalog.places(store)) == [("sound", Place(2, 0, volume.created_ns))]
 
 
 @pytest.mark.full
-async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it(tmp_path: Path) -> None:
+async def test_a_move_keeps_the_source_copy_until_the_targets_mirrors_have_the_volume(tmp_path: Path) -> None:
     """Otherwise a mirror that is ahead on the source group would have the volume in no group, and a promotion would lose it."""
     async with groups(tmp_path, 2) as cluster:
         volume = (await cluster.create("a", 1)).id
@@ -72,10 +72,10 @@ async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it
         async with cluster.mounted("a"):
             pass
         await mirrors.report("mirror", "far:1", *old_position, held=holdings)
-        assert [dict(mirror.lacks) for mirror in mirrors.described()] == [{"a": "has not copied this volume yet"}]
+        assert [dict(mirror.lacks) for mirror in mirrors.statuses()] == [{"a": "has not copied this volume yet"}]
         since = moves.find(target.store, volume).since
         await mirrors.report("mirror", "far:1", since, target.leader_state.writes.now_ns, held=holdings)
-        assert not any(mirror.lacks for mirror in mirrors.described())
+        assert not any(mirror.lacks for mirror in mirrors.statuses())
         await until(lambda: moves.find(source.store, volume).phase is Phase.GONE)
 
 
@@ -113,7 +113,8 @@ async def test_a_damaged_group_record_blocks_no_revocation_and_can_be_replaced(t
         await damage(first, keys.raft_group(number))
         await cluster.admin(lambda client: client.revoke_grant(admin_pb2.RevokeGrantRequest(name="ann", force=True)))
         assert not grant_table.of_name(copy, "ann")
-        assert [group.number for group in catalog.sound_groups(first.server.store)] == [3 - number]  # its members stay
+        # The damaged record is not overwritten.
+        assert [group.number for group in catalog.sound_groups(first.server.store)] == [3 - number]
         assert f"keelfs cluster group set {number}" in str(invariants.check(first.server.store))
         with pytest.raises(ClientError, match="is damaged"):  # a drain would write the record back with all nodes
             await cluster.admin(lambda client: drain(client, number, print))

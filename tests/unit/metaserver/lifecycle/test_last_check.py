@@ -44,6 +44,7 @@ class Site:
         return ino_of(await self.peer.change(mknod=pb.MkNod(parent=self.sub, name=b"%d" % number, mode=stat.S_IFREG | 0o644)))
 
     def at_inspection(self, when, action):
+        """Run `action` around each inspection of a checkpoint. `when` is "before" or "after"."""
         inspect = Expirer._inspect  # noqa: SLF001
 
         async def with_action(*arguments):
@@ -57,6 +58,7 @@ class Site:
         self._monkeypatch.setattr(Expirer, "_inspect", with_action)
 
     async def run(self):
+        """Run a pass. Return the number of removed entries, and the number of skipped entries by reason."""
         policies = self.leader.background.policies
         await policies.run_now(self.volume, {self.peer.root})
         report = policies.last_pass(self.volume, self.peer.root)

@@ -1,4 +1,4 @@
-"""The leader moves and recalls objects in a stand-in for S3."""
+"""The leader archives and recalls objects in a fake S3 server."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ async def test_a_recall_survives_a_restart_and_the_next_pass_does_not_archive_ag
 
 @pytest.mark.full
 @pytest.mark.parametrize(("refused", "expected"), [("_1_", "GLACIER"), ("_0_", "STANDARD")])
-async def test_the_next_leader_finishes_only_a_move_that_has_started(
+async def test_a_new_leader_finishes_a_class_change_only_if_it_has_started(
     tmp_path: Path, s3: StrictS3, refused: str, expected: str
 ) -> None:
     async with running(tmp_path, s3) as site:
@@ -305,7 +305,7 @@ async def test_a_checkpoint_is_archived_only_while_it_is_superseded(
 
 
 @pytest.mark.parametrize(("written", "copies"), [("d/c1/index", 0), ("d/log", 2)])
-async def test_no_shard_is_archived_after_another_has_changed(
+async def test_a_change_to_one_file_cancels_the_archiving_of_its_whole_checkpoint(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, written: str, copies: int
 ) -> None:
     async with running(tmp_path, s3) as site:
@@ -317,7 +317,7 @@ async def test_no_shard_is_archived_after_another_has_changed(
         assert len(s3.bucket.copies) == copies
 
 
-async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Path, s3: StrictS3) -> None:
+async def test_a_half_finished_class_change_is_reported_by_later_passes_too(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         refuse_copies(s3, "_1_")
         await site.run()
@@ -326,7 +326,7 @@ async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Pat
 
 @asynccontextmanager
 async def hanging_move(site: Site, s3: StrictS3, part: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """Start to archive the file. During the body, the store hangs in the copy of one block, whose key this yields."""
+    """Start archiving the file, and make the copy of one block hang until the context exits. Yield that block's key."""
     hanging_keys, resume = list[str](), threading.Event()
 
     def fault(call: Call) -> None:

@@ -30,14 +30,14 @@ from tests.kit.servers.scraping import scrape
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
-from tests.unit.metaserver.admin_calls import changes, line, outcome_of
+from tests.unit.metaserver.admin_calls import admin_connection, changes, outcome_of
 from tests.unit.metaserver.fake_cluster import cluster
 
 KEEP = "remove name=c* keep=1 unmodified=0s"
 
 
 async def ask(harness, method, **fields):
-    async with line(harness) as call:
+    async with admin_connection(harness) as call:
         return await call.ok(f"Admin.{method}", **fields)
 
 
@@ -99,7 +99,7 @@ async def test_a_policy_skips_a_file_that_is_open_under_a_lease_until_it_is_clos
     for mount in (both.one, both.two):
         await mount.meta.read(pb.Request(getattr=pb.GetAttr(ino=mount.fs.root)))  # answered after the invalidations
         assert await mount.find("d/c1") is None
-    async with line(both.harness) as call:
+    async with admin_connection(both.harness) as call:
         expiries = [
             (change.path, json.loads(change.details_json))
             for change in await changes(call, volume="vol")
@@ -168,22 +168,22 @@ async def test_a_recent_unreported_read_prevents_a_checkpoints_removal(tmp_path,
 
 async def test_a_removed_checkpoint_frees_its_owners_quota(both):
     store = both.harness.server.store
-    top = reads.getattr(store, await both.two.ino("d/c2/sub/g"))
+    inode = reads.getattr(store, await both.two.ino("d/c2/sub/g"))
     await both.harness.server.leader_state.writes.call(
-        ops.SetQuota(top.volume, ops.QUOTA_USER, top.uid, Limits(1 << 30, 0, 0, 0, 0, 0, 0))
+        ops.SetQuota(inode.volume, ops.QUOTA_USER, inode.uid, Limits(1 << 30, 0, 0, 0, 0, 0, 0))
     )
     assert await run(both.harness) == (1, {})
-    assert quotas.of_owner(store, top.volume, keys.USER, top.uid).files == 2
+    assert quotas.of_owner(store, inode.volume, keys.USER, inode.uid).files == 2
 
 
 async def test_a_refused_removal_shows_in_the_preview_the_last_pass_and_the_status(both):
     await both.one.write("d/c1.json", b"sidecar")
     assert await run(both.harness) == (0, {"refused": 2})
     (info,) = (await ask(both.harness, "ListPolicies", volume="vol")).policies
-    async with line(both.harness) as call:
+    async with admin_connection(both.harness) as call:
         pages = await outcome_of(call.start("Admin.PreviewPolicy", volume="vol", policy=KEEP))
     assert [entry.path for entry in (*info.last_pass.refused, *pages[-1].refused)] == [b"/d/c1"] * 2
-    verdict = judge(await asyncio.to_thread(cluster_view.look, [both.harness.admin], admin))
+    verdict = judge(await asyncio.to_thread(cluster_view.query_group, [both.harness.admin], admin))
     (text,) = [warning.text for warning in verdict.warnings if warning.kind == "policy-failing"]
     assert text.startswith("the policy of '/' in volume vol fails: entries stay")
 
@@ -195,7 +195,7 @@ async def test_a_policy_skips_files_whose_leaseholder_is_unreachable(both, only_
     lease = state.leases.get(await both.one.ino("d/c1/sub"))
     if only_deep_inside:
         others = [await both.one.ino(path) for path in ("", "d", "d/c1", "d/c2")]
-        await state.leases.answered(state.leases.in_the_way(0, others))
+        await state.leases.await_recalls(state.leases.conflicting_recalls(0, others))
     async with both.away():
         state.leases._revoke(lease.session, recalls.EVERYTHING)  # noqa: SLF001
         await state.background.policies.run_now(lease.volume, {top})
@@ -220,7 +220,7 @@ async def test_a_new_leader_resumes_policies_once_it_knows_the_open_files(tmp_pa
     async with cluster(tmp_path) as nodes:
         open_ino, *others, _ = await checkpoints(nodes["n1"], count=40)
         old = (await nodes["n1"].peer()).attached
-        monkeypatch.setattr(runner, "LOOK_S", 0.01)
+        monkeypatch.setattr(runner, "SCAN_INTERVAL_S", 0.01)
         nodes.log.lead("n2")
         state = nodes["n2"].server.leader_state
         state.leases.drop_session(old.session)  # as after a lease period
@@ -231,10 +231,10 @@ async def test_a_new_leader_resumes_policies_once_it_knows_the_open_files(tmp_pa
         assert not is_expired(nodes["n2"], open_ino)
 
 
-async def test_a_hanging_or_failing_policy_blocks_no_other_and_failures_are_reported(tmp_path, monkeypatch):
+async def test_a_hanging_or_failing_policy_does_not_block_others_and_failures_are_reported(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness:
         hanging, broken, sound = [(await checkpoints(harness, name))[0] for name in (b"a", b"b", b"c")]
-        remove, task = expiry.Expirer.remove, harness.server.leader_state.background.policies
+        remove, policies = expiry.Expirer.remove, harness.server.leader_state.background.policies
 
         async def unreliable(self, policy, batch, report):
             inodes = [candidate.entry.inode.ino for candidate in batch]
@@ -242,16 +242,16 @@ async def test_a_hanging_or_failing_policy_blocks_no_other_and_failures_are_repo
             await (asyncio.Event().wait() if hanging in inodes else remove(self, policy, batch, report))
 
         monkeypatch.setattr(expiry.Expirer, "remove", unreliable)
-        await task.start_due()
-        await until(lambda: is_expired(harness, sound) and len(task.running) == 1)
+        await policies.start_due()
+        await until(lambda: is_expired(harness, sound) and len(policies.running) == 1)
         assert "met a bug" in (await ask(harness, "Status")).policies_failing[0]
         assert (await scrape(harness.server)).values("keelfs_policies_failing") == [1]
         monkeypatch.undo()
-        await task.start_due()
-        assert (len(task.running), is_expired(harness, broken)) == (1, False)
+        await policies.start_due()
+        assert (len(policies.running), is_expired(harness, broken)) == (1, False)
         monkeypatch.setattr(runner, "INTERVAL_NS", 0)
-        await task.start_due()
-        await until(lambda: is_expired(harness, broken) and len(task.running) == 1)
+        await policies.start_due()
+        await until(lambda: is_expired(harness, broken) and len(policies.running) == 1)
         assert not (await ask(harness, "Status")).policies_failing
 
 
@@ -259,23 +259,23 @@ async def test_requested_passes_are_limited_and_leave_room_for_the_hourly_ones(t
     monkeypatch.setattr(runner, "JOBS_MAX", 1)
     async with serving(tmp_path) as harness:
         files = [reads.getattr(harness.server.store, (await checkpoints(harness, name))[0]) for name in (b"a", b"b")]
-        remove, task = expiry.Expirer.remove, harness.server.leader_state.background.policies
+        remove, policies = expiry.Expirer.remove, harness.server.leader_state.background.policies
 
         async def slow(self, policy, batch, report):
             await (asyncio.Event().wait() if batch[0].entry.inode.ino == files[0].ino else remove(self, policy, batch, report))
 
         monkeypatch.setattr(expiry.Expirer, "remove", slow)
         for file in files:
-            requested_pass = asyncio.create_task(task.run_now(file.volume, {file.parent}))
-            await until(lambda: task.running)
+            requested_pass = asyncio.create_task(policies.run_now(file.volume, {file.parent}))
+            await until(lambda: policies.running)
             await asyncio.wait([requested_pass], timeout=0.05)
             assert requested_pass.cancel()
-        await asyncio.wait_for(task.start_due(), 30)
+        await asyncio.wait_for(policies.start_due(), 30)
         await until(lambda: is_expired(harness, files[1].ino))
 
 
 async def test_a_preview_names_the_rule_that_becomes_due_first(tmp_path):
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await checkpoints(harness, count=1)
         await set_policy(harness, b"d", "remove unmodified=6d; remove unmodified=1d name=c*; remove unmodified=1h name=x")
         pages = await outcome_of(call.start("Admin.PreviewPolicy", volume="vol", within_s=7 * 86400))
@@ -292,7 +292,7 @@ async def test_concurrent_previews_take_at_most_one_step_per_loop_iteration(tmp_
             steps.append(preview_id)
             yield None
 
-    async with serving(tmp_path) as harness, line(harness) as call:
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await checkpoints(harness)
         monkeypatch.setattr(due, "due", endless)
         monkeypatch.setattr(paced, "STEP_S", -1)
@@ -311,7 +311,7 @@ async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp
         await checkpoints(source, b"b")
         assert await run(source, b"a") == (1, {})
         await equal(source, copy)
-        async with line(copy) as call:
+        async with admin_connection(copy) as call:
             assert (await call("Admin.RunPolicies", volume="vol")).reason == "mirror"
         await promote(copy)
         assert await run(copy, b"b") == (1, {})

@@ -50,7 +50,7 @@ async def test_files_and_directories_can_be_created_linked_renamed_and_removed(m
     assert await meta.names(".trash")
 
 
-async def test_symbolic_links_are_not_followed(meta: MetaCalls) -> None:
+async def test_meta_calls_do_not_follow_symbolic_links(meta: MetaCalls) -> None:
     await meta.MkDir("d")
     await meta.Symlink("link", target="d")
     assert (await meta.Lookup("link")).attributes.type == api.FILE_TYPE_SYMLINK
@@ -152,7 +152,7 @@ async def test_linking_another_users_file_follows_protected_hardlinks(meta: Meta
     await refused(meta.Link("644", new_path="link", caller=BOB), errno.EPERM)
     await refused(meta.Link("4666", new_path="link", caller=BOB), errno.EPERM)
     await meta.Link("666", new_path="link", caller=BOB)
-    await refused(meta.Link("644", new_path="link", caller=BOB), errno.EEXIST)  # as in link(2), the new name comes first
+    await refused(meta.Link("644", new_path="link", caller=BOB), errno.EEXIST)  # as in link(2), EEXIST precedes EPERM
 
 
 async def test_meta_calls_respect_quotas_junctions_and_snapshots(site: Site, meta: MetaCalls) -> None:
@@ -209,7 +209,7 @@ async def test_invalid_arguments_fail_the_call_but_keep_the_session(site: Site, 
     await meta.Create("f")
     [session] = site.server.leader_state.sessions
     base = "OWNER:: OWNING_GROUP:: OTHER:: "
-    for number, calls in {
+    for expected_errno, calls in {
         errno.EINVAL: [
             *[meta.GetAttr(path) for path in ("", ".", "f/..", "a\0b")],
             *[meta.Create("g", mode=mode) for mode in ("8", "-1", "10000", "0o7", "7\n")],
@@ -233,6 +233,6 @@ async def test_invalid_arguments_fail_the_call_but_keep_the_session(site: Site, 
         errno.ENOENT: [meta.GetAttr(inode=2**64 - 1), meta.Create("g", inode=1), meta.GetAttr("/", volume="missing")],
     }.items():
         for call in calls:
-            await refused(call, number)
+            await refused(call, expected_errno)
     assert await meta.names() == ["f"]
     assert list(site.server.leader_state.sessions) == [session]

@@ -17,7 +17,7 @@ from keelfs.protos import meta_service_pb2 as api
 from tests.kit.budget import Budget
 from tests.kit.servers.granted import Site
 from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
-from tests.unit.metaserver.access.token_site import LIMIT, signed
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,7 @@ async def test_a_confined_token_cannot_escape_its_directory(site: Site, meta: Me
     trashed = (await meta.Create("teammate/removed")).attributes.inode
     await meta.Unlink("teammate/removed")
     outside = ["/", "teammate", "teammate/f", ".trash", ".snapshots/s", ".snapshots/s/teammate/f"]
-    async with meta_calls(site.client(issuer), signed(site.certs, issuer, limit=LIMIT | {"name": issuer})) as token:
+    async with meta_calls(site.client(issuer), signed_token(site.certs, issuer, limit=LIMIT | {"name": issuer})) as token:
         for path in (*outside, "missing"):
             await refused(token.GetAttr(path), errno.EACCES)
             await refused(token.Link(path, new_path="team/stolen"), errno.EACCES)
@@ -53,10 +53,10 @@ async def test_a_confined_token_cannot_escape_its_directory(site: Site, meta: Me
 
 async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
     await site.grant("team")
-    client, renewed = site.client("team"), signed(site.certs, exp=int(time.time()) + 3600)
-    async with meta_calls(client, signed(site.certs)) as old, meta_calls(client, renewed) as new:
+    client, renewed = site.client("team"), signed_token(site.certs, exp=int(time.time()) + 3600)
+    async with meta_calls(client, signed_token(site.certs)) as old, meta_calls(client, renewed) as new:
         assert await old.MkDir("team/d", request_id="1") == await new.MkDir("team/d", request_id="1")
-    async with meta_calls(client, signed(site.certs, limit=LIMIT | {"path": "teammate"})) as sibling:
+    async with meta_calls(client, signed_token(site.certs, limit=LIMIT | {"path": "teammate"})) as sibling:
         await sibling.MkDir("teammate/d", request_id="1")
 
 
@@ -65,7 +65,7 @@ async def test_a_tokens_request_id_stays_valid_when_its_grants_directory_changes
     site: Site, meta: MetaCalls, event: str
 ) -> None:
     await site.grant("team", path=b"team")
-    async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
+    async with meta_calls(site.client("team"), signed_token(site.certs, limit=LIMIT | {"path": ""})) as token:
         inode = await token.inode("team/f")
         first = await token.SetAttr(inode=inode, mode="777", request_id="1")
         await meta.SetAttr(inode=inode, mode="600")
@@ -83,7 +83,7 @@ async def test_a_tokens_request_id_stays_valid_when_its_grants_directory_changes
 async def test_a_token_can_use_a_writable_grant_inside_a_read_only_one(site: Site) -> None:
     await site.grant("team", mode=Mode.READ_ONLY)
     await site.grant("team", path=b"team")
-    async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
+    async with meta_calls(site.client("team"), signed_token(site.certs, limit=LIMIT | {"path": ""})) as token:
         await token.Create("team/g")
         await refused(token.Create("teammate/g"), errno.EROFS)
 
@@ -100,7 +100,7 @@ async def test_a_retry_with_a_removed_inode_runs_under_the_grant_of_its_other_pa
             assert await team.Rename("g", inode=inode, new_path=f"{top}/g", request_id=top) == first
 
 
-async def test_calls_do_not_keep_a_snapshot_from_being_deleted(site: Site, meta: MetaCalls) -> None:
+async def test_meta_calls_do_not_prevent_the_deletion_of_a_snapshot(site: Site, meta: MetaCalls) -> None:
     snapshot = await site.server.leader_state.writes.call(ops.CreateSnapshot(await meta.inode("team"), b"s", ops.ROOT))
     await site.grant("team", path=b"team/.snapshots/s")
     async with meta_calls(site.client("team")) as team:

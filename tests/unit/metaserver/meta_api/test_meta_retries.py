@@ -118,7 +118,7 @@ async def test_a_retry_waits_for_the_mounts_of_the_previous_leader(
         assert await retry == first
 
 
-async def test_a_full_log_does_not_turn_a_success_into_a_failure(site: Site, meta: MetaCalls) -> None:
+async def test_a_retry_gets_eagain_while_the_log_is_full_and_its_first_outcome_later(site: Site, meta: MetaCalls) -> None:
     first = await meta.MkDir("d", request_id="1")
     log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
     with pytest.MonkeyPatch.context() as patched:

@@ -45,7 +45,7 @@ async def test_an_idle_stateless_session_is_closed(site: Site, meta: MetaCalls, 
         await until(lambda: not any(reads.sessions(site.server.store)))
 
 
-async def test_a_new_leader_awaits_no_stateless_session(site: Site, meta: MetaCalls) -> None:
+async def test_a_new_leader_does_not_wait_for_stateless_sessions(site: Site, meta: MetaCalls) -> None:
     await meta.Create("f")
     site.admin.fail_over()
     leader = site.server.leader_state
@@ -96,7 +96,7 @@ async def test_stateless_sessions_block_neither_a_mount_nor_destroying_the_volum
 @pytest.mark.parametrize("by_inode", [False, True])
 async def test_a_meta_call_finds_a_file_that_is_still_in_a_leaseholders_journal(tmp_path: Path, by_inode: bool) -> None:
     async with scene(tmp_path) as leased, meta_calls(leased.harness) as meta:
-        holder = leased.mine
+        holder = leased.holder
         ino = (await holder.change(allocate_ids=pb.AllocateIds(kind=INODE_IDS, count=1))).first_id
         holder.frozen = True
         call = meta.GetAttr(inode=ino) if by_inode else meta.GetAttr("leased/unsent")
@@ -109,12 +109,12 @@ async def test_a_meta_call_finds_a_file_that_is_still_in_a_leaseholders_journal(
 
 async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:
     async with scene(tmp_path) as leased, meta_calls(leased.harness) as meta:
-        leased.mine.frozen = True
+        leased.holder.frozen = True
         cancelled = meta.Create("leased/f")
-        await leased.mine.until(lambda: leased.mine.recalled)
+        await leased.holder.until(lambda: leased.holder.recalled)
         cancelled.cancel()
         await meta.Lookup("other")
-        leased.mine.thaw()
+        leased.holder.thaw()
         await meta.Create("leased/g")
 
 
@@ -122,4 +122,4 @@ async def test_a_listing_has_the_attributes_of_leased_directories(tmp_path: Path
     async with scene(tmp_path) as leased, meta_calls(leased.harness) as meta:
         entries = (await meta.ReadDir("/", with_attributes=True)).entries
         assert leased.leased in [entry.attributes.inode for entry in entries]
-        assert leased.mine.recalled == [leased.leased]
+        assert leased.holder.recalled == [leased.leased]

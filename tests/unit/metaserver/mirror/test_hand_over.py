@@ -20,7 +20,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from tests.kit.servers.mirrored import copied, equal, mirror_stub, promote, sites, state_of
+from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote, sites, state_of
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 EAST, WEST = "file:///tmp/nowhere", "file:///tmp/west"
 
 
-async def fill(copy, store=WEST, only=(), **report):
+async def report_copied(copy, store=WEST, only=(), **report):
     """Give a mirror its store, and report as its copying process would."""
     await until(lambda: copy.server.leader_state.is_mirror and not copy.server.leader_state.follower.source_report.trouble)
     copying, position = copy.server.leader_state.copying, mirror.find(copy.server.store)
@@ -42,7 +42,7 @@ async def fill(copy, store=WEST, only=(), **report):
 
 async def hand_over(source, copy, store=EAST, mirrors=1):
     await until(
-        lambda: sum(known_mirror.has_reported for known_mirror in source.server.leader_state.followed_by.described()) == mirrors
+        lambda: sum(known_mirror.has_reported for known_mirror in source.server.leader_state.followed_by.statuses()) == mirrors
     )
     async with mirror_stub(source) as stub:
         await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))
@@ -55,7 +55,7 @@ async def status(site):
 
 async def problems(site):
     """Return the health problems by kind, without `backup-missing`, because these clusters make no backups."""
-    view = await asyncio.to_thread(cluster_view.look, [site.admin], lambda address: closing(AdminClient(address)))
+    view = await asyncio.to_thread(cluster_view.query_group, [site.admin], lambda address: closing(AdminClient(address)))
     return {problem.kind: problem for problem in judge(view).problems if problem.kind != "backup-missing"}
 
 
@@ -63,7 +63,7 @@ def stores(site):
     return {volume.name: json.loads(volume.settings_json)["store"] for volume in reads.volumes(site.server.store)}
 
 
-def hold(monkeypatch, module, name):
+def pause_calls(monkeypatch, module, name):
     """Make the coroutine function `module.name` wait until the returned event is set."""
     released, step = asyncio.Event(), getattr(module, name)
 
@@ -80,7 +80,7 @@ async def test_switchover_and_failback_swap_roles_and_stores_and_other_mirrors_f
         await east.make_volume("other", store="file:///tmp/other")
         original_stores, next_slice = stores(east), numbers.counter(east.server.store, keys.NEXT_SLICE)
         for old, new, old_store, new_store in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
-            await fill(new, new_store)
+            await report_copied(new, new_store)
             await hand_over(old, new, old_store, mirrors=2)
             await equal(new, old)
             await equal(new, third)
@@ -94,21 +94,24 @@ async def test_switchover_and_failback_swap_roles_and_stores_and_other_mirrors_f
         late = changelog_pb2.StandingReply(epoch=1, cluster=west.server.cluster_id, admins=west.admin)
         with pytest.raises(FsError, match="epoch 1 is over"):
             await promotion.fence(east.server.resources, late)
-        copied(west, tmp_path / "chained", address="127.0.0.1:1")
+        create_mirror_data(west, tmp_path / "chained", address="127.0.0.1:1")
         async with serving(tmp_path / "chained", volume=False) as chained:
             await east.make_volume("last")
             await equal(east, chained)
 
 
 async def test_new_leaders_complete_a_switchover_and_sessions_continue(tmp_path, monkeypatch):
-    may_take_over, may_turn = hold(monkeypatch, switchover, "take_over"), hold(monkeypatch, new_source, "turn")
+    may_take_over, may_turn = (
+        pause_calls(monkeypatch, switchover, "take_over"),
+        pause_calls(monkeypatch, new_source, "switch_source"),
+    )
     async with sites(tmp_path, "west") as (east, west):
         peer = await east.peer()
         first, session = (
             await peer.create(b"f", exclusive=True),
             {"session": peer.attached.session, "secret": peer.attached.secret},
         )
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         paused = state_of(east)
         with pytest.raises(FsError, match=machine.FROZEN.detail):  # as if it had been in the log's pipeline
@@ -124,16 +127,16 @@ async def test_new_leaders_complete_a_switchover_and_sessions_continue(tmp_path,
             await until(lambda: west.server.leader_state and west.server.leader_state.owns_data())
             assert west.server.leader_state.followed_by.needed_ns() is not None, "deletions must wait for the former owner"
         await equal(west, east)
-        await fill(east, EAST)
+        await report_copied(east, EAST)
         resumed = await east.peer(**session)
         create = meta_pb2.Create(parent=peer.root, name=b"f", mode=0o644, exclusive=True)
         assert ino_of(await resumed.change(seq=peer.seq, create=create)) == ino_of(first)
 
 
 async def test_a_mirror_does_not_take_over_after_the_source_has_reclaimed_ownership(tmp_path, monkeypatch):
-    may_take_over = hold(monkeypatch, switchover, "take_over")
+    may_take_over = pause_calls(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west):
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         with pytest.raises(grpc.aio.AioRpcError, match="--force"):
             await promote(east)
@@ -153,19 +156,19 @@ async def test_a_takeover_logged_after_the_source_reclaimed_ownership_is_fenced(
 
     monkeypatch.setattr(switchover, "log_alone", log_slowly)
     async with sites(tmp_path, "west") as (east, west):
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         await until(is_logging.is_set)
         await promote(east, force=True)
-        await until(lambda: east.server.leader_state.predecessor.fenced)  # the west has answered that it is only a mirror
+        await until(lambda: east.server.leader_state.predecessor.fenced)  # west has replied that it is only a mirror
         may_log.set()
         await until(lambda: succession.fence(west.server.store), "only one site to accept writes")
 
 
 async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monkeypatch):
-    may_notify = hold(monkeypatch, promotion.Predecessor, "run")
+    may_notify = pause_calls(monkeypatch, promotion.Predecessor, "run")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
-        await fill(west)
+        await report_copied(west)
         third = changelog_pb2.StandingReply(epoch=1, cluster="third", admins="127.0.0.1:1")
         await promote(west, force=True)
         await stub.Replace(changelog_pb2.ReplaceRequest(cluster=east.server.cluster_id, owner=third))
@@ -175,10 +178,10 @@ async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monke
 
 
 async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owner(tmp_path, monkeypatch):
-    may_take_over = hold(monkeypatch, switchover, "take_over")
+    may_take_over = pause_calls(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
         third = changelog_pb2.StandingReply(epoch=1, cluster="third", admins="127.0.0.1:1")
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         for _ in ("paused", "a mirror"):
             with pytest.raises(grpc.aio.AioRpcError, match=f"{west.server.cluster_id} .* was promoted before"):
@@ -188,9 +191,9 @@ async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owne
 
 
 async def test_health_reports_each_step_of_an_unfinished_switchover(tmp_path, monkeypatch):
-    may_turn = hold(monkeypatch, new_source, "turn")
+    may_turn = pause_calls(monkeypatch, new_source, "switch_source")
     async with sites(tmp_path, "west") as (east, west):
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         await until(lambda: not west.server.leader_state.is_mirror)
         [paused] = (await problems(east)).values()
@@ -206,19 +209,19 @@ async def test_health_reports_each_step_of_an_unfinished_switchover(tmp_path, mo
 async def test_the_new_owner_does_not_mistake_the_former_owners_indexes_for_its_own(tmp_path):
     async with sites(tmp_path, "west") as (east, west):
         await east.server.leader_state.followed_by.report("third", "127.0.0.1:1", 10**6, 1)
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west, mirrors=2)
         await equal(west, east)
         [third] = [
-            known_mirror for known_mirror in west.server.leader_state.followed_by.described() if known_mirror.cluster == "third"
+            known_mirror for known_mirror in west.server.leader_state.followed_by.statuses() if known_mirror.cluster == "third"
         ]
         assert third.behind, "a revocation would count as copied there"
 
 
 async def test_a_forced_promotion_during_a_switchover_fences_the_paused_source(tmp_path, monkeypatch):
-    hold(monkeypatch, switchover, "take_over")
+    pause_calls(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west):
-        await fill(west)
+        await report_copied(west)
         await hand_over(east, west)
         promoted = await promote(west, force=True)
         await until(lambda: not east.server.leader_state.is_mirror)
@@ -243,7 +246,7 @@ async def test_an_unsafe_switchover_is_refused_without_fencing_the_source(tmp_pa
     async with sites(tmp_path, "west") as (east, west):
         if change is not None:
             await east.server.leader_state.writes.call(change)
-        await fill(west, **store)
+        await report_copied(west, **store)
         with pytest.raises(grpc.aio.AioRpcError, match=message):
             await hand_over(east, west)
         assert succession.fence(east.server.store) is None
@@ -255,7 +258,7 @@ async def test_a_watch_fails_instead_of_skipping_the_changes_of_the_other_site(t
         running = watch(changelog_pb2.WatchRequest(volume="vol", from_now=True), timeout=60)
         start = await running.read()
         for old, new, old_store, new_store in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
-            await fill(new, new_store)
+            await report_copied(new, new_store)
             await hand_over(old, new, old_store)
             await equal(new, old)
             await new.server.leader_state.writes.call(ops.SetVolume(1, '{"far_store": ""}'))

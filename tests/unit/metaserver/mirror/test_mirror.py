@@ -32,7 +32,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_S
 from tests.kit.servers.disk_images import clone_disk
-from tests.kit.servers.mirrored import caught_up, copied, equal, mirror_stub, promote, sites
+from tests.kit.servers.mirrored import caught_up, create_mirror_data, equal, mirror_stub, promote, sites
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.archived import ask
@@ -48,7 +48,7 @@ async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
         address = {"listen": source.listen, "admin": source.admin}
         peer = await source.peer()
         await peer.create(b"before")
-        copied(source, away)
+        create_mirror_data(source, away)
         for number in range(50):
             await peer.create(b"f%d" % number)
         async with serving(away, volume=False) as copy:
@@ -61,7 +61,7 @@ async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
             assert (await reader.lookup(b"later")).errno == errno.ENOENT
             await peer.create(b"later")
             await peer.unlink(b"f49")
-            await reader.until(lambda: len(reader.notes) >= 2)  # it had seen both names
+            await reader.until(lambda: len(reader.notes) >= 2)  # the reader has looked up both names
             await equal(source, copy)
             assert not (await reader.lookup(b"later")).errno
         await peer.create(b"while it was down")
@@ -79,7 +79,7 @@ async def test_a_mirror_forgets_reaped_orphans_and_refuses_to_destroy_a_volume(t
     async with serving(tmp_path / "home") as source:
         await source.make_volume("bare", trash_days=0)
         peer = await source.peer(volume="bare")
-        copied(source, tmp_path / "away")
+        create_mirror_data(source, tmp_path / "away")
         async with serving(tmp_path / "away", volume=False) as copy, copy.admin_stub() as stub:
             await peer.create(b"open")
             await peer.unlink(b"open")
@@ -105,8 +105,8 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
     async with serving(tmp_path / "home") as source:
         await source.make_volume("other")
         peer, other = await source.peer(), await source.peer(volume="other")
-        copied(source, tmp_path / "away")
-        copied(source, tmp_path / "part", 2)
+        create_mirror_data(source, tmp_path / "away")
+        create_mirror_data(source, tmp_path / "part", 2)
         async with serving(tmp_path / "away", volume=False) as copy, serving(tmp_path / "part", volume=False) as partial_mirror:
             assert (await peer.create(b"poison")).errno == errno.EIO
             assert (await peer.create(b"refused")).errno == errno.EROFS
@@ -132,12 +132,15 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
 
 @pytest.mark.full
 async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_path):
-    """A proposal of the old leader is applied under the next one or lost. The new leader continues from the state."""
+    """A proposal of the old leader is either applied under the next leader or lost.
+
+    In both cases, the new leader resumes from the position that the state records.
+    """
     rng = random.Random(7)
     async with serving(tmp_path / "home") as source:
         peer = await source.peer()
         for name in ("n1", "n2"):
-            copied(source, tmp_path / name)
+            create_mirror_data(source, tmp_path / name)
         async with cluster(tmp_path, leader=None, volume=False) as copy:
             copy.log.entries += [b""] * source.server.store.index_applied  # the log continues after the copied state
             leaders = itertools.cycle(("n1", "n2"))
@@ -234,7 +237,7 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
         addresses = {"listen": source.listen, "admin": source.admin}
         peer = await source.peer()
         for name in ("one", "two"):
-            copied(source, tmp_path / name)
+            create_mirror_data(source, tmp_path / name)
         for name in ("one", "two") if ahead else ("two", "one"):
             await peer.create(b"for " + name.encode())
             async with serving(tmp_path / name, volume=False) as copy:
@@ -270,7 +273,7 @@ async def test_the_new_owner_retries_its_follow_request_to_a_starting_mirror(tmp
     monkeypatch.setattr(promotion, "NOTIFY_RETRY_S", 0.01)
     async with serving(tmp_path / "home") as source:
         for count, name in enumerate(("two", "one"), 1):  # in this order, so that the new owner is not behind
-            copied(source, tmp_path / name)
+            create_mirror_data(source, tmp_path / name)
             async with serving(tmp_path / name, volume=False) as copy:
                 await until(lambda count=count: len(list(positions.all_positions(source.server.store))) == count)
                 await equal(source, copy)
@@ -324,11 +327,11 @@ async def test_a_fenced_source_can_reclaim_ownership_if_its_mirror_never_took_ov
             await stub.Promote(changelog_pb2.PromoteRequest())
 
 
-async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serves(tmp_path):
+async def test_a_new_leader_of_a_replaced_source_learns_of_the_promotion_before_serving(tmp_path):
     """The source's first leader had no majority when its mirror was promoted, so it could not log the fence."""
     async with cluster(tmp_path) as source:
         first = source["n1"]
-        copied(first, tmp_path / "away")
+        create_mirror_data(first, tmp_path / "away")
         async with serving(tmp_path / "away", volume=False) as copy:
             await equal(first, copy)
             await until(lambda: len(list(first.server.leader_state.followed_by.progress())) == 1)
@@ -395,7 +398,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
             piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=1 << 20, len=1 << 20)
             assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
             if number == first:
-                copied(source, away)
+                create_mirror_data(source, away)
                 async with serving(away, volume=False) as copy:
                     await equal(source, copy)
                     await until(lambda: source.server.leader_state.followed_by.needed_ns() is not None)
@@ -413,7 +416,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
 
 
 @pytest.mark.full
-async def test_a_mirror_with_its_own_store_tracks_copies_and_needs_force_if_behind(tmp_path):
+async def test_a_mirror_with_its_own_store_tracks_which_data_it_has_copied(tmp_path):
     """The copying process asks which slices have arrived since a position, and reports what it has copied.
 
     A mirror that lacks data can be promoted only by force.
@@ -449,7 +452,7 @@ async def test_a_mirror_with_its_own_store_tracks_copies_and_needs_force_if_behi
         assert (await arrived(new.position + 1)).missed
         pieces = [piece async for piece in admin.SlicesInUse(admin_pb2.SlicesInUseRequest(copies=True))]
         assert [(p.used, p.sizes, p.volumes) for p in pieces] == [([1, 2], [100, 100], [1, 1])]
-        # The source logs what the mirror reports, at any time.
+        # The source may log a report of the mirror at any time, which advances the index.
         assert index <= new.source_index <= pieces[0].source_index <= mirror.find(copy.server.store).index
         assert (await copy.peer()).attached.settings_json.count("file:///own") == 1
 
@@ -458,10 +461,10 @@ async def test_a_mirror_with_its_own_store_tracks_copies_and_needs_force_if_behi
         await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, pending_bytes=7))
         mirror_status = await status()
         assert (mirror_status.store, mirror_status.data_index, mirror_status.pending_bytes) == ("file:///own", index, 7)
-        await equal(source, copy)  # all of this is in the mirror's own key
+        await equal(source, copy)  # the copy progress is stored only under the mirror's own key
         await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, incomplete=[1]))
         await until(
-            lambda: any("vol" in known_mirror.lacks for known_mirror in source.server.leader_state.followed_by.described())
+            lambda: any("vol" in known_mirror.lacks for known_mirror in source.server.leader_state.followed_by.statuses())
         )
 
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
@@ -557,8 +560,8 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
         for number in range(30):
             await peer.create(b"%d" % number)
         async with serving(tmp_path / "restored", volume=False) as source:
-            copied(lost, tmp_path / "away", address=source.admin)
+            create_mirror_data(lost, tmp_path / "away", address=source.admin)
             async with serving(tmp_path / "away", volume=False) as copy:
                 await until(lambda: copy.server.leader_state.follower.source_report.needs_copy)
                 followed_by = source.server.leader_state.followed_by
-                await until(lambda: all(known_mirror.silent_ms > 300 for known_mirror in followed_by.described()))
+                await until(lambda: all(known_mirror.silent_ms > 300 for known_mirror in followed_by.statuses()))

@@ -14,7 +14,7 @@ from keelfs.core.cluster import forks, mirror
 from keelfs.metaserver.mirror import follower
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.kit.real.tcp_proxy import Proxy
-from tests.kit.servers.mirrored import copied, equal, mirror_stub, promote
+from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.kit.waiting import until
 
@@ -35,11 +35,11 @@ async def chain(tmp_path, *, address=""):
     """
     async with serving(tmp_path / "home") as source:
         peer = await source.peer()
-        copied(source, tmp_path / "middle")
+        create_mirror_data(source, tmp_path / "middle")
         await peer.create(b"before")
         async with serving(tmp_path / "middle", volume=False) as middle:
             await equal(source, middle)
-            copied(middle, tmp_path / "last", address=address)
+            create_mirror_data(middle, tmp_path / "last", address=address)
             async with serving(tmp_path / "last", volume=False) as last:
                 await equal(source, last)
                 await until(lambda: readers(middle))
@@ -47,7 +47,7 @@ async def chain(tmp_path, *, address=""):
 
 
 @pytest.mark.full
-async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
+async def test_mounts_at_a_chained_mirror_write_to_the_source(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         mirror_peer, source_peer = await last.peer(), await source.peer()
         strong = await last.peer(consistency=meta_pb2.STRONG)
@@ -72,7 +72,7 @@ async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
 
 
 @pytest.mark.full
-async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
+async def test_the_source_keeps_deleted_data_for_a_chained_mirror(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         followed_by = source.server.leader_state.followed_by
         await until(lambda: len(list(followed_by.progress())) == 2)
@@ -84,13 +84,12 @@ async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
             await peer.create(b"f%d" % number)
         await equal(source, middle)
         middle_index = mirror.find(middle.server.store).index
-        await until(
-            lambda: any(position.index >= middle_index for position in followed_by.progress())
-        )  # the middle one has reported
+        # Wait for the middle mirror's report.
+        await until(lambda: any(position.index >= middle_index for position in followed_by.progress()))
         assert followed_by.needed_ns() <= since_ns
 
 
-async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_one(tmp_path):
+async def test_a_chained_mirror_reports_through_its_upstream_if_the_source_is_unreachable(tmp_path):
     async with chain(tmp_path, address="127.0.0.1:1") as (source, middle, last):
         peer = await source.peer()
         await peer.create(b"f")
@@ -107,7 +106,7 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
                 await stub.Report(request)
 
 
-async def test_the_last_mirror_can_be_promoted_when_only_the_source_is_down(tmp_path):
+async def test_a_chained_mirror_can_be_promoted_when_only_the_source_is_down(tmp_path):
     """The last mirror keeps hearing from the middle one, and must not conclude that the source is alive."""
     async with chain(tmp_path) as (source, middle, last):
         await source.close_peers()
@@ -119,7 +118,7 @@ async def test_the_last_mirror_can_be_promoted_when_only_the_source_is_down(tmp_
 
 
 @pytest.mark.full
-async def test_the_last_mirror_follows_the_source_directly_if_the_middle_one_fails(tmp_path, monkeypatch):
+async def test_a_chained_mirror_follows_the_source_directly_if_its_upstream_fails(tmp_path, monkeypatch):
     monkeypatch.setattr(follower, "FALLBACK_S", 1.0)
     async with chain(tmp_path) as (source, middle, last):
         peer = await source.peer()
@@ -130,7 +129,7 @@ async def test_the_last_mirror_follows_the_source_directly_if_the_middle_one_fai
         await equal(source, last)
         assert await readers(source) == 1
         with Proxy(int(source.admin.rpartition(":")[2])) as link:
-            copied(source, tmp_path / "again", address=f"127.0.0.1:{link.port}")
+            create_mirror_data(source, tmp_path / "again", address=f"127.0.0.1:{link.port}")
             async with serving(tmp_path / "again", volume=False, **addresses) as new_middle:
                 await until(lambda: readers(new_middle))
                 await peer.create(b"with it")
@@ -141,7 +140,7 @@ async def test_the_last_mirror_follows_the_source_directly_if_the_middle_one_fai
 
 
 @pytest.mark.full
-async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_path):
+async def test_a_chained_mirror_follows_its_upstream_after_the_upstreams_promotion(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         mirror_peer = await last.peer()
         await mirror_peer.create(b"f")
@@ -160,7 +159,7 @@ async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_pat
 
 
 @pytest.mark.full
-async def test_the_last_mirror_is_promoted_and_the_middle_one_follows_it(tmp_path):
+async def test_a_promoted_chained_mirror_is_followed_by_its_former_upstream(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         peer = await source.peer()
         for number in range(20):

@@ -144,7 +144,7 @@ def test_all_slices_below_the_chosen_directory_are_copied(seed: int) -> None:
 
 @pytest.mark.parametrize("way_out", ["file", "directory", "link", "removal"])
 @pytest.mark.parametrize("way_in", ["write", "rename"])
-def test_slices_that_only_a_snapshot_has_in_the_chosen_directory_are_copied(way_in: str, way_out: str) -> None:
+def test_slices_kept_only_by_a_snapshot_of_the_chosen_directory_are_copied(way_in: str, way_out: str) -> None:
     site = Site()
     root, folder = site.world.root, site.create(e.MkDir(site.chosen, b"d", 0o755, 0, ROOT))
     other = site.create(e.Create(root, b"other", 0o644, 0, True, ROOT))

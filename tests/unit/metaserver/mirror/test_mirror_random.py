@@ -26,7 +26,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, meta_pb2
 from tests.kit.budget import Budget
 from tests.kit.real.tcp_proxy import Proxy
-from tests.kit.servers.mirrored import copied, equal, mirror_stub
+from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub
 from tests.kit.servers.stream_peer import Peer, serving
 from tests.kit.waiting import let_pass_async
 
@@ -149,10 +149,10 @@ async def work(source: Site, copy: Site, far: Site, tmp_path: Path, rng: random.
     ports = [int(address.rpartition(":")[2]) for address in (source.harness.listen, source.harness.admin)]
     with Proxy(ports[0]) as clients, Proxy(ports[1]) as link:
         await source.move_behind(clients, link)
-        copied(source.harness, tmp_path / "away", address=f"127.0.0.1:{link.port}")
+        create_mirror_data(source.harness, tmp_path / "away", address=f"127.0.0.1:{link.port}")
         await copy.start()
         await equal(source.harness, copy.harness)
-        copied(copy.harness, tmp_path / "far")
+        create_mirror_data(copy.harness, tmp_path / "far")
         await far.start()
         mounts = [Mount(source), Mount(copy), Mount(copy), Mount(far)]
         mounts += [Mount(site, consistency=meta_pb2.STRONG) for site in (copy, far)]

@@ -12,7 +12,7 @@ from keelfs.core.cluster import mirror
 from keelfs.metaserver.replica import log_format
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from tests.kit.servers.mirrored import caught_up, copied, mirror_stub, state_of
+from tests.kit.servers.mirrored import caught_up, create_mirror_data, mirror_stub, state_of
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.kit.state_in_memory import MemoryStore
 from tests.kit.waiting import until
@@ -22,8 +22,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 def partial_state(harness, *chosen):
-    """Return the state of the chosen volumes and the state outside all volumes, without the counters, which may lag at a
-    mirror.
+    """Return the state of the chosen volumes and the state outside all volumes.
+
+    The counters are omitted, because they may lag at a mirror.
     """
     store = MemoryStore()
     for key, value in state_of(harness).items():
@@ -58,7 +59,7 @@ async def test_a_mirror_of_one_volume_skips_the_changes_of_the_others(tmp_path):
         await asyncio.gather(churn(peer, b"before"), *[churn(other, b"x") for other in other_peers])
         chosen = reads.volume_by_name(source.server.store, "vol").id
         assert chosen not in [volume.id for volume in others]
-        copied(source, away, chosen)
+        create_mirror_data(source, away, chosen)
         await asyncio.gather(churn(peer, b"between"), *[churn(other, b"y") for other in other_peers])
         async with serving(away, volume=False) as copy:
             await assert_volumes_equal(source, copy, chosen)
@@ -87,7 +88,7 @@ async def test_a_partial_mirror_cannot_be_the_source_of_another_mirror(tmp_path)
     """The second mirror would miss the records of the other volumes."""
     away = tmp_path / "away"
     async with serving(tmp_path / "home") as source:
-        copied(source, away, 1)
+        create_mirror_data(source, away, 1)
         async with serving(away, volume=False) as copy, channel(copy.admin, copy.credentials) as admin_channel:
             request = changelog_pb2.FollowRequest(source_cluster=mirror.find(copy.server.store).cluster, after=1)
             with pytest.raises(grpc.aio.AioRpcError, match="only some of its source's volumes"):

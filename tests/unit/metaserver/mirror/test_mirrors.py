@@ -62,7 +62,7 @@ class Source:
         await self.mirrors.report("m", "host:1", index or self.index, int((at_s or self.now_s) * 10**9), held=holdings)
 
     def loss_s(self, volume):
-        return site_loss.best_cover(self.mirrors.described(), volume).lacks_s
+        return site_loss.best_cover(self.mirrors.statuses(), volume).lacks_s
 
     def write(self):
         self.apply(ops.AllocateIds(ops.INODE_IDS, 1))
@@ -78,7 +78,7 @@ class Source:
 
     def pass_time(self, seconds):
         self.now_s += seconds
-        self.mirrors.look()
+        self.mirrors.update_lapsed()
 
 
 async def test_the_slowest_mirror_determines_the_retention():
@@ -170,7 +170,7 @@ async def test_idle_time_before_a_change_does_not_count_as_lag():
     await source.report_position()
     source.now_s += 2
     source.write()
-    assert [status.lag_ms for status in source.mirrors.described()] == [2000]
+    assert [status.lag_ms for status in source.mirrors.statuses()] == [2000]
 
 
 async def test_a_new_leader_does_not_consider_a_dead_mirror_up_to_date():

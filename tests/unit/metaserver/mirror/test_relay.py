@@ -15,7 +15,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
 from tests.kit.real.tcp_proxy import Proxy
-from tests.kit.servers.mirrored import copied, equal, promote, sites
+from tests.kit.servers.mirrored import create_mirror_data, equal, promote, sites
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.stores.object_servers import free_port
 from tests.kit.waiting import until
@@ -69,7 +69,7 @@ async def test_locks_at_a_mirror_are_managed_by_the_source(tmp_path):
         await mirror_peer.until(lambda: any(note.lock_granted.seq == mirror_peer.seq for note in mirror_peer.notes))
 
 
-async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
+async def test_an_unlinked_file_is_kept_while_it_is_open_at_a_mirror(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         source_peer, mirror_peer = await source.peer(), await copy.peer()
         ino = ino_of(await source_peer.create(b"f"))
@@ -114,11 +114,11 @@ async def test_a_release_does_not_overtake_its_open_on_the_way_to_the_source(tmp
 @pytest.mark.parametrize(("second", "released"), [(0, set()), (errno.EACCES, {7})])
 async def test_only_an_open_that_succeeds_cancels_a_waiting_release(second, released):
     holds = SourceHolds()
-    holds.opening(1, 7)
+    holds.record_open(1, 7)
     assert not holds.release([7])
-    holds.opening(2, 7)
-    assert not holds.answered(meta_pb2.Response(id=1))
-    assert holds.answered(meta_pb2.Response(id=2, errno=second)) == released
+    holds.record_open(2, 7)
+    assert not holds.on_response(meta_pb2.Response(id=1))
+    assert holds.on_response(meta_pb2.Response(id=2, errno=second)) == released
 
 
 async def test_while_the_source_is_down_reads_succeed_and_changes_wait(tmp_path, monkeypatch):
@@ -127,7 +127,7 @@ async def test_while_the_source_is_down_reads_succeed_and_changes_wait(tmp_path,
     async with serving(home) as source:
         address = {"listen": source.listen, "admin": source.admin}
         await (await source.peer()).create(b"f")
-        copied(source, away)
+        create_mirror_data(source, away)
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
             mirror_peer = await copy.peer()

@@ -21,12 +21,12 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy_site import Site
-from tests.unit.metaserver.raft_nodes import Node, grown
+from tests.unit.metaserver.raft_nodes import Node, grown_cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
-    async with grown(tmp_path_factory.mktemp("clients")) as nodes:
+    async with grown_cluster(tmp_path_factory.mktemp("clients")) as nodes:
         cluster = Site(nodes, "clients")
         await cluster.leader.harness.make_volume(cluster.volume)
         index = cluster.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001

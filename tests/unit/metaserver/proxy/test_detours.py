@@ -31,7 +31,7 @@ from keelfs.tls.certificates import make_client
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, patient, site, stat_root
-from tests.unit.metaserver.proxy_site import Raw, Site
+from tests.unit.metaserver.proxy_site import RawConnection, Site
 
 __all__ = ["patient", "site"]  # fixtures
 
@@ -103,7 +103,7 @@ async def test_a_relayed_call_has_the_callers_rights_and_only_nodes_may_relay(si
                 await asyncio.to_thread(eve.own_grants)
 
 
-async def test_a_call_that_the_follower_could_not_send_is_repeated(site: Site, monkeypatch) -> None:
+async def test_an_admin_call_is_retried_if_the_follower_could_not_relay_it(site: Site, monkeypatch) -> None:
     targets, route = [(CLOSED,)], relay.Route
     monkeypatch.setattr(relay, "Route", lambda to, *rest: route(targets.pop() if targets else to, *rest))
     with admin_client(site) as admin:
@@ -147,14 +147,14 @@ async def test_a_relayed_stream_that_loses_its_rights_ends_but_its_connection_st
 
 
 async def test_only_nodes_may_name_the_client_of_a_tunnel(site: Site) -> None:
-    raw = await Raw().connect(site.leader)
+    raw = await RawConnection().connect(site.leader)
     raw.send(tunnel=link_pb2.Open(insecure=True).SerializeToString())
     raw.send(attach=pb.Attach(volume=site.volume))
     assert "cannot be passed on" in (await raw.next("end", greeted=False)).detail
     raw.writer.close()
 
 
-async def test_a_tunnel_has_the_clients_identity_and_ends_with_its_followers_membership(site: Site, monkeypatch) -> None:
+async def test_a_tunnel_has_the_clients_identity_and_closes_when_its_follower_is_removed(site: Site, monkeypatch) -> None:
     port = site.followers[0].server.ports._clients  # noqa: SLF001
     await until(lambda: not port._accepted, "earlier connections to close")  # noqa: SLF001
     peer = await site.followers[0].harness.stranger().attach(site.volume, detour=True)

@@ -108,7 +108,7 @@ async def test_a_client_moves_to_a_better_node_and_notifies_the_old_one(site: Si
 
 
 @pytest.mark.parametrize("reason", ["no-volume", "denied"])
-async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reason: str) -> None:
+async def test_a_client_refused_by_a_proxy_retries_at_the_leader(site: Site, monkeypatch, reason: str) -> None:
     """The proxy may not have applied a new volume or grant yet."""
     proxy, attach = site.followers[0], Attachments.attach
     refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
@@ -213,15 +213,16 @@ async def test_a_reconnect_ends_the_wait_for_a_renewal_and_drops_the_caches(site
         assert resets
 
 
-async def test_a_lease_that_is_needed_does_not_rest(site: Site, monkeypatch) -> None:
+async def test_an_expired_lease_that_is_still_needed_disconnects_the_client(site: Site, monkeypatch) -> None:
     async with resting(site, monkeypatch) as (meta, _):
         meta.events.needs_lease.subscribe(lambda: True)
         assert (meta.check_lease(), meta.connected) == (None, False)
 
 
 async def test_a_file_opened_after_a_lease_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
-    """Access to a mapped file sends no request, so only the timer can drop its pages. The timer must wake before
-    the rest ends.
+    """Access to a mapped file sends no request, so only the timer can drop its pages.
+
+    The timer must therefore not keep sleeping for the long interval of a resting lease.
     """
     monkeypatch.setattr(receiver, "_REST_S", 1000)
     monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1e-3)
@@ -271,7 +272,7 @@ async def test_a_proxys_heartbeats_keep_an_idle_mounts_session_alive(site: Site,
 
 
 @pytest.mark.full
-async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_failover(site: Site, monkeypatch) -> None:
+async def test_a_mount_keeps_its_session_while_it_waits_to_reattach_after_a_failover(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
     monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
     proxy, other = site.followers
@@ -359,7 +360,7 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
         await stat_root(meta)
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
         [session] = state_at(proxy).tables.all_sessions()
-        monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
+        monkeypatch.setattr(ProxiedSession, "on_client_frame", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
         monkeypatch.setattr(ClientStream, "connect", None)
         session.stream.lease_ends_s = 0.0
         await site.transfer_leadership(other)
@@ -386,7 +387,7 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         ino = ino_of(await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=b"used", mode=0o100644))))
-        for _ in range(2):  # the leader answers the second one without an entry
+        for _ in range(2):  # the leader answers the second request without a log entry
             await meta.change(pb.Request(note_reads=pb.NoteReads(used=[ino])))
         assert UseMap(site.leader.server.store, meta.attachment.volume_id).day(ino)
 

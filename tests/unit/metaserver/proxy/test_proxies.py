@@ -20,9 +20,9 @@ from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.token_site import LIMIT, signed
-from tests.unit.metaserver.proxy_site import Mount, Raw, Site, leader_answers, nodes, site
-from tests.unit.metaserver.raft_nodes import grown
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token
+from tests.unit.metaserver.proxy_site import Mount, RawConnection, Site, nodes, record_leader_items, site
+from tests.unit.metaserver.raft_nodes import grown_cluster
 
 __all__ = ["nodes", "site"]  # fixtures
 
@@ -44,7 +44,7 @@ async def test_reads_and_renewals_at_a_proxy_need_one_shared_lease_per_directory
     inos = [ino_of(await first.create(b"f%d" % number)) for number in range(5)]
     for mount in (first, second):
         await mount.renew()
-    kinds = leader_answers(site, monkeypatch)
+    kinds = record_leader_items(site, monkeypatch)
     for mount in (first, second):
         assert [ino_of(await mount.lookup(b"f%d" % number)) for number in range(5)] == inos
         await mount.renew()
@@ -58,7 +58,7 @@ async def test_a_proxy_needs_an_extra_lease_for_a_subdirectory_or_hard_linked_fi
     await author.create(b"plain")
     await author.change(link=pb.Link(ino=ino_of(await author.create(b"two")), parent=await author.mkdir(b"d"), name=b"two"))
     assert (await reader.lookup(b"n" * 4096)).errno == errno.ENAMETOOLONG
-    kinds = leader_answers(site, monkeypatch)
+    kinds = record_leader_items(site, monkeypatch)
     for shares, name in enumerate((b"plain", b"two", b"d")):
         ino_of(await reader.lookup(name))
         assert kinds.count("share") == shares
@@ -73,7 +73,7 @@ async def test_a_change_waits_until_proxied_mounts_acknowledge_the_invalidation(
     assert (await reader.lookup(b"f")).errno
     reader.frozen = True
     creating = asyncio.create_task(author.create(b"f"))
-    await reader.until(lambda: reader.told("inval_entry"))
+    await reader.until(lambda: reader.notifications("inval_entry"))
     # If the create had been answered, its reply would arrive before this one.
     await author.read(statfs=pb.StatFs(ino=author.root))
     assert not creating.done()
@@ -92,8 +92,8 @@ async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
     [stream] = [session.stream for session in sessions if session.id == reader.attached.session]
     stream.lease_ends_s, reader.frozen = 0.0, True
     creating = asyncio.create_task(author.create(b"f"))
-    await reader.until(lambda: reader.told("inval_entry"))
-    # Reaches the leader after the proxy's acknowledgement, if there is one.
+    await reader.until(lambda: reader.notifications("inval_entry"))
+    # This read reaches the leader after the proxy's acknowledgement, if there is one.
     await reader.read(statfs=pb.StatFs(ino=reader.root))
     assert site.unfinished
     reader.thaw()
@@ -106,7 +106,7 @@ async def test_a_slow_mount_delays_only_changes_to_directories_it_has_cached(sit
     await slow.lookup(b"f", slow_dir), await quick.lookup(b"f", quick_dir)
     slow.frozen = True
     delayed = asyncio.create_task(author.create(b"f", slow_dir))
-    await slow.until(lambda: slow.told("inval_entry"))
+    await slow.until(lambda: slow.notifications("inval_entry"))
     ino_of(await author.create(b"f", quick_dir))
     assert not delayed.done()
     slow.thaw()
@@ -121,14 +121,14 @@ async def test_a_read_at_a_proxy_recalls_an_exclusive_lease_of_another_mount(sit
     assert (await holder.lookup(b"f", leased)).errno
     listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
     assert [(entry.name, entry.attr) for entry in listing.entries] == [(b"leased", b"")]
-    assert not holder.told("recall")
+    assert not holder.notifications("recall")
     await reader.lookup(b"leased")
-    assert [recall.ino for recall in holder.told("recall")] == [leased]
+    assert [recall.ino for recall in holder.notifications("recall")] == [leased]
 
     assert (await holder.read(acquire_lease=pb.AcquireLease(ino=leased, entries_max=9))).HasField("lease")
-    assert leased in [invalidation.ino for invalidation in reader.told("inval_inode")]
+    assert leased in [invalidation.ino for invalidation in reader.notifications("inval_inode")]
     await reader.lookup(b"f", leased)
-    assert [recall.ino for recall in holder.told("recall")] == [leased, leased]
+    assert [recall.ino for recall in holder.notifications("recall")] == [leased, leased]
 
 
 async def test_a_proxied_mount_renews_at_the_leader_while_it_has_exclusive_leases(
@@ -138,7 +138,7 @@ async def test_a_proxied_mount_renews_at_the_leader_while_it_has_exclusive_lease
     holder = await site.mount(site.followers[0], leases=True)
     await holder.renew()
     leased = await holder.mkdir(b"leased")
-    kinds = leader_answers(site, monkeypatch)
+    kinds = record_leader_items(site, monkeypatch)
     await holder.renew(), await holder.renew()
     assert kinds.count("frame") == 2
     await holder.ask([pb.Request(statfs=pb.StatFs(ino=holder.root))], returned=[leased])
@@ -156,15 +156,15 @@ async def test_a_listing_at_a_proxy_omits_attributes_that_its_lease_does_not_cov
     assert [entry.name for entry in listing.entries if entry.attr] == [b"plain"]
     await reader.lookup(b"linked")
     await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
-    assert file in [invalidation.ino for invalidation in reader.told("inval_inode")]
+    assert file in [invalidation.ino for invalidation in reader.notifications("inval_inode")]
 
 
-async def test_a_listing_by_name_at_a_proxy_recalls_and_omits_unleased_attributes(site: Site) -> None:
+async def test_a_listing_by_name_at_a_proxy_recalls_the_lease_and_omits_unleased_attributes(site: Site) -> None:
     holder, reader = await site.mount(site.leader, leases=True), await site.mount(site.followers[0])
     leased = await holder.mkdir(b"leased")
     await holder.create(b"a0", leased), await holder.mkdir(b"a", leased), await holder.create(b"a.txt", leased)
     first = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=b"", limit=2))
-    assert leased in [recall.ino for recall in holder.told("recall")]
+    assert leased in [recall.ino for recall in holder.notifications("recall")]
     rest = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=first.next_name))
     listed = [(entry.name, bool(entry.attr)) for entry in (*first.entries, *rest.entries)]
     assert (listed, first.eof, rest.eof) == ([(b"a.txt", True), (b"a", False), (b"a0", True)], False, True)
@@ -175,7 +175,7 @@ async def test_a_file_opened_through_the_leader_is_watched_at_the_proxy(site: Si
     file = ino_of(await author.create(b"f"))
     ino_of(await reader.read(open=pb.Open(ino=file)))
     await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
-    assert [invalidation.ino for invalidation in reader.told("inval_inode")] == [file]
+    assert [invalidation.ino for invalidation in reader.notifications("inval_inode")] == [file]
 
 
 async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -> None:
@@ -224,7 +224,9 @@ async def test_a_proxy_enforces_a_grant_and_its_revocation(site: Site) -> None:
 
 async def test_revoking_a_token_ends_its_stream_at_a_proxy(site: Site) -> None:
     proxy = site.followers[0]
-    token = signed(proxy.data.parent / "certs", "admin", limit=LIMIT | {"name": "admin", "volume": site.volume, "path": ""})
+    token = signed_token(
+        proxy.data.parent / "certs", "admin", limit=LIMIT | {"name": "admin", "volume": site.volume, "path": ""}
+    )
     bearer = await site.mount(proxy, token=token)
     async with site.leader.harness.admin_stub() as stub:
         await stub.RevokeToken(admin_pb2.RevokeTokenRequest(token=token))
@@ -258,14 +260,17 @@ async def test_a_failover_keeps_proxied_connections_and_caches_without_reattachi
     from keelfs.metaserver.proxy import proxied_sessions
 
     monkeypatch.setattr(proxied_sessions, "_REATTACHES_PER_S", 0)
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         site = Site(nodes, "vol")
         await site.leader.harness.make_volume("other")
         site.volume, (first, second) = "other", site.followers
         idle = await site.mount(first)
-        raw, attach = await Raw().connect(first), pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)
+        raw, attach = (
+            await RawConnection().connect(first),
+            pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True),
+        )
         raw.send(attach=attach)
-        attached = await raw.next("attached", greeted=False)  # it has not renewed, so it may have leases
+        attached = await raw.next("attached", greeted=False)  # this mount has not renewed yet, so it may have leases
         await idle.renew()
         assert (await idle.lookup(b"f")).errno
 
@@ -285,7 +290,7 @@ async def test_a_failover_keeps_proxied_connections_and_caches_without_reattachi
         await idle.renew()
         author, idle.frozen = await site.mount(second), True
         creating = asyncio.create_task(author.create(b"f"))
-        await idle.until(lambda: idle.told("inval_entry"))
+        await idle.until(lambda: idle.notifications("inval_entry"))
         assert site.unfinished
         idle.thaw()
         assert ino_of(await creating) == ino_of(await idle.lookup(b"f"))
@@ -296,7 +301,7 @@ async def test_a_failover_keeps_proxied_connections_and_caches_without_reattachi
 
 
 async def test_without_a_leader_a_node_serves_only_snapshots(tmp_path, monkeypatch) -> None:
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         author, proxy = await site.mount(site.leader), site.followers[0]

@@ -33,8 +33,8 @@ from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.proxy_site import Mount, Site, leader_answers, nodes, site
-from tests.unit.metaserver.raft_nodes import Node, grown
+from tests.unit.metaserver.proxy_site import Mount, Site, nodes, record_leader_items, site
+from tests.unit.metaserver.raft_nodes import Node, grown_cluster
 
 __all__ = ["nodes", "site"]  # fixtures
 
@@ -55,7 +55,7 @@ def uplink_of(proxy: Node) -> Any:
 
 
 @contextlib.contextmanager
-def behind(proxy: Node) -> Iterator[list[uplink.Uplink]]:
+def lagging(proxy: Node) -> Iterator[list[uplink.Uplink]]:
     """Make the proxy's state appear stalled to its links, as with a full disk.
 
     Yields a list that receives the link of each undelivered frame.
@@ -99,7 +99,7 @@ async def tenant(cluster: Site, proxy: Node, path: str, subdir: bytes) -> Any:
 async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Site) -> None:
     proxy = cluster.followers[0]
     async with tenant(cluster, proxy, "", b"") as mount, cluster.leader.harness.admin_stub() as stub:
-        with behind(proxy):
+        with lagging(proxy):
             revoking = asyncio.ensure_future(stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name=cluster.volume)))
             await until(lambda: revoking.done() or cluster.unfinished, "the revocation")
             assert not revoking.done()
@@ -115,7 +115,7 @@ async def test_a_move_out_of_a_grant_waits_until_the_proxies_have_applied_it(clu
     root = await author.mkdir(b"root", await author.mkdir(b"moved", above))
     async with tenant(cluster, proxy, "inside", b"inside/above/moved/root") as mount:
         ino_of(await mount.read(getattr=pb.GetAttr(ino=root)))
-        with behind(proxy):
+        with lagging(proxy):
             moving = asyncio.create_task(
                 author.change(rename=pb.Rename(parent=above, name=b"moved", parent2=outside, name2=b"moved"))
             )
@@ -149,7 +149,7 @@ async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move
         await mount.lookup(b"f")
         mount.frozen = True
         moving = asyncio.create_task(author.change(rename=pb.Rename(parent=inside, name=b"f", parent2=author.root, name2=b"f")))
-        await mount.until(lambda: mount.told("inval_inode"))
+        await mount.until(lambda: mount.notifications("inval_inode"))
         if how == "open":
             await mount.read(open=pb.Open(ino=file), at_once=True)
         else:
@@ -170,7 +170,7 @@ async def test_a_lagging_proxy_delays_no_change_and_serves_no_snapshot(cluster: 
     await snapshot(cluster)
     proxy = cluster.followers[0]
     mount, first = await cluster.mount(proxy, subdir=b"d@s"), uplink_of(proxy)
-    with behind(proxy) as stuck:
+    with lagging(proxy) as stuck:
         first.link.close()
         await until(lambda: stuck, "the answer on the next link")
         assert all(
@@ -317,7 +317,7 @@ async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(c
 
 @pytest.mark.full
 async def test_a_seq_too_large_for_the_link_is_refused(cluster: Site) -> None:
-    """Otherwise it would crash the leader."""
+    """Forwarding such a seq to a proxy would crash the leader."""
     reader, author = await cluster.mount(cluster.followers[0]), await cluster.mount(cluster.leader)
     await reader.lookup(b"f")
     create = pb.Request(seq=1 << 63, create=pb.Create(parent=author.root, name=b"f", mode=0o644))
@@ -360,7 +360,7 @@ async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(clu
 async def test_a_path_that_leaves_a_snapshot_is_resolved_by_the_leader(cluster: Site, monkeypatch) -> None:
     [file] = await snapshot(cluster)
     mount = await cluster.mount(cluster.followers[0], subdir=b"d@s")
-    kinds = leader_answers(cluster, monkeypatch)
+    kinds = record_leader_items(cluster, monkeypatch)
     assert ino_of(await mount.read(resolve=pb.ResolvePath(start=mount.root, path=b"../../f0"))) == file
     assert "frame" in kinds
 
@@ -389,7 +389,7 @@ async def refuses_snapshots(node: Node, volume: str) -> bool:
 
 @pytest.mark.full
 async def test_removed_restarted_and_long_isolated_nodes_serve_no_snapshots(tmp_path) -> None:
-    async with grown(tmp_path, ("n1", "n2", "n3", "n4")) as all_nodes:
+    async with grown_cluster(tmp_path, ("n1", "n2", "n3", "n4")) as all_nodes:
         cluster = Site(all_nodes, "other")
         await cluster.leader.harness.make_volume("other")
         await snapshot(cluster)
@@ -489,7 +489,7 @@ async def test_mounts_reattach_at_the_configured_rate_after_a_failover(monkeypat
 
 
 @pytest.mark.parametrize(("mounts", "first_s"), [(1, 3), (3000, 6), (30_000, 8)])
-async def test_a_crowd_reattaches_only_after_a_delay_for_vouching(monkeypatch, mounts: int, first_s: int) -> None:
+async def test_idle_mounts_start_to_reattach_later_the_more_of_them_a_proxy_has(monkeypatch, mounts: int, first_s: int) -> None:
     """Regression: early reattaches competed for the CPU while all programs waited. The link here is usable after 2 s."""
     monkeypatch.setattr(proxied_sessions, "_POLL_S", 0)
     proxy_uplink, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []
@@ -519,9 +519,9 @@ async def test_an_ended_stream_is_freed_without_garbage_collection(site: Site, m
 
 
 async def test_a_long_frame_is_forwarded_in_parts_and_in_order(cluster: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    mount, parts, pass_on = await cluster.mount(cluster.followers[0]), list[int](), proxied_session.ProxiedSession.pass_on
+    mount, parts, pass_on = await cluster.mount(cluster.followers[0]), list[int](), proxied_session.ProxiedSession.forward
     monkeypatch.setattr(
-        proxied_session.ProxiedSession, "pass_on", lambda *args: (parts.append(len(args[2])), pass_on(*args))[1]
+        proxied_session.ProxiedSession, "forward", lambda *args: (parts.append(len(args[2])), pass_on(*args))[1]
     )
     ino = ino_of(await mount.create(b"long"))
     changes = [pb.SetXattr(ino=ino, name=b"user.a", value=bytes([number]) * 30_000) for number in range(5)]

@@ -11,8 +11,8 @@ from keelfs.metaserver.admin import relay
 from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.protos.referral import NO_RELAY
 from tests.kit.servers.raft_groups import groups
-from tests.unit.metaserver.access.token_site import signed
-from tests.unit.metaserver.admin_calls import Line, is_denied, line, token_line
+from tests.unit.metaserver.access.token_site import signed_token
+from tests.unit.metaserver.admin_calls import AdminConnection, admin_connection, is_denied, token_connection
 from tests.unit.metaserver.proxy_site import Site, nodes, site
 
 __all__ = ["nodes", "site"]  # fixtures
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 def bearer(address, certs, volume, path=""):
     limit = {"name": "admin", "role": "mount", "volume": volume, "path": path}
-    return token_line(address, certs, signed(certs, "admin", limit=limit))
+    return token_connection(address, certs, signed_token(certs, "admin", limit=limit))
 
 
 def at_follower(site: Site, path=""):
@@ -42,9 +42,10 @@ async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(s
         assert (await call("Admin.GetQuota", volume=site.volume, path=b"a")).reason == "not-leader"
 
 
-async def require_confined(admin: Line, call: Line, volume: str) -> None:
-    """Assert that the token of `call` confines its `Meta` calls to the directory "a". `admin` has an administrator's
-    certificate.
+async def require_confined(admin: AdminConnection, call: AdminConnection, volume: str) -> None:
+    """Assert that the token of `call` confines its `Meta` calls to the directory "a".
+
+    `admin` has an administrator's certificate.
     """
     await admin.ok("Meta.MkDir", volume=volume, path="/a")
     outside = (await admin.ok("Meta.MkDir", volume=volume, path="/b")).attributes.inode
@@ -58,7 +59,11 @@ async def require_confined(admin: Line, call: Line, volume: str) -> None:
 
 
 async def test_meta_works_through_a_follower_until_the_token_is_revoked(site: Site) -> None:
-    async with line(site.followers[1].harness) as admin, at_follower(site, "a") as call, line(site.leader.harness) as leader:
+    async with (
+        admin_connection(site.followers[1].harness) as admin,
+        at_follower(site, "a") as call,
+        admin_connection(site.leader.harness) as leader,
+    ):
         await require_confined(admin, call, site.volume)
         await leader.ok("Admin.RevokeToken", token=call.metadata[0][1].removeprefix("Bearer "))
         assert (await call("Meta.GetAttr", volume=site.volume, path="/a")).code is grpc.StatusCode.UNAUTHENTICATED
@@ -69,7 +74,7 @@ async def test_relay_hops_are_limited_and_a_clients_hop_count_is_ignored(site: S
     async with at_follower(site) as call, relay.open_channel(site.followers[0].admin, pem) as channel:
         call.metadata += (hops,)
         await call.ok("Changelog.Sync", volume=site.volume)
-        node = Line(channel)
+        node = AdminConnection(channel)
         node.metadata = (*call.metadata, (relay.CALLER_KEY, "127.0.0.1"))
         assert "do not agree" in (await node("Changelog.Sync", volume=site.volume)).text
 
@@ -85,12 +90,12 @@ async def test_a_token_stays_confined_over_the_longest_route(site: Site, monkeyp
             return route(method, request, grants, metadata) if is_last else relay.Route((address,))
 
         monkeypatch.setattr(gate, "_route", detour)
-    async with line(first.harness) as admin, at_follower(site, "a") as call:
+    async with admin_connection(first.harness) as admin, at_follower(site, "a") as call:
         await require_confined(admin, call, site.volume)
 
 
 @pytest.mark.parametrize("end", ["cancelled", "new leader"])
-async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, monkeypatch, end: str) -> None:
+async def test_a_hanging_relayed_call_ends_at_the_leader_on_cancellation_or_failover(site: Site, monkeypatch, end: str) -> None:
     events: asyncio.Queue[str] = asyncio.Queue()
 
     async def hang(*_) -> None:
@@ -114,14 +119,14 @@ async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, mo
 
 
 @pytest.mark.full
-async def test_a_call_reaches_another_raft_group_past_a_dead_node(tmp_path, monkeypatch) -> None:
+async def test_a_call_relayed_to_another_raft_group_skips_a_dead_node(tmp_path, monkeypatch) -> None:
     route = relay.Route
     monkeypatch.setattr(relay, "Route", lambda addresses: route(("127.0.0.1:1", *addresses)))
     async with groups(tmp_path, 2) as cluster:
         first = cluster.sites[1]
         for name in ("far", "secret"):
             await cluster.create(name, 2)
-        async with line(first.admin) as admin, bearer(first.admin.admin, first.certs, "far") as call:
+        async with admin_connection(first.admin) as admin, bearer(first.admin.admin, first.certs, "far") as call:
             await admin.ok("Admin.SetQuota", account={"volume": "far"}, inodes=50)
             for method in ("Admin.GetQuota", "Changelog.Watch"):
                 await call.ok(method, volume="far")

@@ -18,8 +18,8 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, patient, stat_root, state_at
-from tests.unit.metaserver.proxy_site import Raw, Site
-from tests.unit.metaserver.raft_nodes import grown
+from tests.unit.metaserver.proxy_site import RawConnection, Site
+from tests.unit.metaserver.raft_nodes import grown_cluster
 
 __all__ = ["patient"]  # fixtures
 
@@ -38,11 +38,11 @@ def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("one_slot")
 async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypatch) -> None:
     """Regression: when 3,300 mounts attached at once, the link closed."""
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         proxy, successor = site.followers
-        second, departing, first = await site.mount(proxy), await site.mount(proxy), await Raw().connect(proxy)
+        second, departing, first = await site.mount(proxy), await site.mount(proxy), await RawConnection().connect(proxy)
         first.send(attach=(attach := pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)))
         attached = await first.next("attached", greeted=False)
         first.send(renew=True)
@@ -77,7 +77,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
 @pytest.mark.parametrize("new_leader", ["the proxy", "another node"])
 async def test_requests_sent_before_the_new_link_exists_are_all_answered(tmp_path, monkeypatch, new_leader: str) -> None:
     """If the proxy itself becomes the leader, its mounts' next attaches bypass the proxy."""
-    async with grown(tmp_path) as nodes:
+    async with grown_cluster(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         proxy, other = site.followers

@@ -114,7 +114,7 @@ async def test_the_timer_checkpoints_applied_entries_and_reports_them_durable(ri
     assert rig.durable == [1]
 
 
-async def test_nothing_is_written_when_nothing_changed(rig: Rig) -> None:
+async def test_no_checkpoint_is_written_if_nothing_has_changed(rig: Rig) -> None:
     checkpointer = rig.checkpointer()
     checkpointer.start()
     for _ in range(3):

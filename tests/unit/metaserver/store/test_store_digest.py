@@ -165,7 +165,7 @@ def rewrite_record(directory: Path, value: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 15])
-def test_a_record_truncated_within_the_digest_is_corruption(tmp_path: Path, size: int) -> None:
+def test_a_store_record_with_a_truncated_digest_raises_store_corrupt(tmp_path: Path, size: int) -> None:
     LayeredStore.open(tmp_path).close()
     rewrite_record(tmp_path, struct.pack(">4sIQ", b"KEEL", 1, 7) + bytes(size))
     with pytest.raises(StoreCorrupt, match="within the digest"):

@@ -78,7 +78,7 @@ def test_a_data_file_that_is_not_lmdb_is_refused_and_left_intact(tmp_path: Path,
     assert (tmp_path / "data.mdb").read_bytes() == content
 
 
-def test_an_empty_file_is_not_a_new_store(filled: Path) -> None:
+def test_an_empty_data_file_raises_store_corrupt(filled: Path) -> None:
     os.truncate(filled / "data.mdb", 0)
     with pytest.raises(StoreCorrupt, match="empty"):
         LmdbStore.open(filled)
@@ -153,7 +153,7 @@ def test_verify_finds_a_page_of_zeros(filled: Path) -> None:
         LmdbStore.open(filled, verify=True)
 
 
-def test_a_file_that_only_lacks_pages_without_data_is_opened(filled: Path) -> None:
+def test_a_data_file_that_lacks_only_unused_trailing_pages_can_be_opened(filled: Path) -> None:
     """LMDB does not write pages that one transaction allocates and drops; a crash can leave the file without them."""
     last_page_at = 136
     with (filled / "data.mdb").open("r+b") as f:

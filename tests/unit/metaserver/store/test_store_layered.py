@@ -199,7 +199,7 @@ def test_writes_during_a_checkpoint_are_seen_and_kept_for_the_next(tmp_path: Pat
     reopened.close()
 
 
-def test_a_bound_put_stays_valid_across_a_freeze(tmp_path: Path) -> None:
+def test_a_saved_reference_to_put_stays_valid_across_a_checkpoint(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     put = store.put
     put(b"Ia", b"1")
@@ -380,7 +380,7 @@ def test_rewriting_the_store_keeps_its_contents_and_shrinks_the_file(tmp_path: P
     store.put(b"not on disk yet", b"x")
     store.mark_applied(3)
     before, digest, size = dict(store.full_scan()), store.digest, (tmp_path / "data.mdb").stat().st_size
-    store.write_anew()
+    store.rewrite_compacted()
     assert (dict(store.full_scan()), store.digest, store.index_durable) == (before, digest, 3)
     assert (tmp_path / "data.mdb").stat().st_size < size / 4
     store.put(b"I", b"later")

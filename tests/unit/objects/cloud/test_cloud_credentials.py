@@ -29,7 +29,14 @@ from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.store import CloudStore
-from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
+from keelfs.objects.object_store import (
+    KEYS_VARIABLE,
+    KeysRefused,
+    NoCredentials,
+    ObjectStoreError,
+    StoreUrlError,
+    without_retries,
+)
 from keelfs.objects.volume_settings import VolumeSettings
 from tests.kit.stores.fake_store import Call, FakeStore, google_key
 from tests.kit.stores.object_servers import KEY, SECRET
@@ -62,7 +69,7 @@ def test_credentials_are_reloaded_after_the_store_refuses_them(
         store.get("x")
     assert caught.value.transient  # the new key has not arrived yet
     rotate("the-second")
-    assert once(partial(store.get, "x")) == b"x"
+    assert without_retries(partial(store.get, "x")) == b"x"
     fake.seen.clear()
     store.get("x")
     assert [request[2] for request in fake.seen] == [True]
@@ -90,14 +97,14 @@ def test_the_refused_keys_error_names_a_file_that_is_reloaded_at_runtime(
     store.put("x", [b"x"])
     fake.fault = partial(accept_only, "the-second")
     with pytest.raises(KeysRefused, match=str(path)) as caught:
-        once(partial(store.put, "y", [b"y"]))
+        without_retries(partial(store.put, "y", [b"y"]))
     assert caught.value.transient
     if location == "in a Secret":
         from_secret("the-second")
     else:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("AWS_ACCESS_KEY_ID=the-second\nAWS_SECRET_ACCESS_KEY=s\n")
-    once(partial(store.put, "y", [b"y"]))
+    without_retries(partial(store.put, "y", [b"y"]))
     assert connect(store.url).get("y") == b"y"  # like a mount's next worker, which inherits the environment
 
 
@@ -105,7 +112,7 @@ def test_changed_keys_are_reloaded_without_waiting_for_a_refusal(fake: FakeStore
     rotate("first")
     now_s = [0.0]
     with closing(BucketConnection(BucketUrl.of(f"s3://bucket?endpoint={fake.endpoint}"), clock=lambda: now_s[0])) as bucket:
-        # The file is empty during a write.
+        # The empty key stands for a file that is being rewritten.
         for written, used in (("first", "first"), ("", "first"), ("the-second", "the-second")):
             rotate(written)
             now_s[0] += 5
@@ -128,9 +135,9 @@ def test_no_request_fails_while_the_keys_file_is_being_rewritten(
         assert store.signer().identity == "first"
     for refused in (text[:-2], text):  # the store does not know the new key yet
         path.write_text(refused)
-        once(partial(store.put, "x", [b"x"]))
+        without_retries(partial(store.put, "x", [b"x"]))
     fake.fault = partial(accept_only, "second")
-    once(partial(store.put, "x", [b"x"]))
+    without_retries(partial(store.put, "x", [b"x"]))
 
 
 def test_old_keys_are_forgotten_once_the_store_has_accepted_the_new_ones(
@@ -145,7 +152,7 @@ def test_old_keys_are_forgotten_once_the_store_has_accepted_the_new_ones(
     store.get("x")
     fake.fault = partial(accept_only, "wide")
     with pytest.raises(KeysRefused):
-        once(partial(store.get, "x"))
+        without_retries(partial(store.get, "x"))
 
 
 @pytest.mark.full
@@ -222,7 +229,7 @@ def test_a_google_key_from_a_kubernetes_secret_authenticates_requests(
     sent = {"authorization": "Bearer token-1", "x-goog-hash": "crc32c=4waSgw==", "x-goog-storage-class": "NEARLINE"}
     assert sent.items() <= fake.seen[0][3].items()
     fake.fault = lambda call: call.headers["Authorization"].endswith("-1") and call.refuse(401, "AuthenticationRequired")
-    assert once(partial(store.get, "x")) == b"123456789"
+    assert without_retries(partial(store.get, "x")) == b"123456789"
     assert "X-Goog-Signature=" in store.signer().url("GET", "x", {}, 1e9)
 
 

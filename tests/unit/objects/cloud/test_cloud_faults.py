@@ -31,7 +31,14 @@ from keelfs.objects.cloud.receipts import HASHED_BYTES_MAX
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.foreign.bucket import ForeignBucket
-from keelfs.objects.object_store import KeysRefused, ObjectDenied, ObjectMissing, ObjectStoreError, ObjectStoreFull, once
+from keelfs.objects.object_store import (
+    KeysRefused,
+    ObjectDenied,
+    ObjectMissing,
+    ObjectStoreError,
+    ObjectStoreFull,
+    without_retries,
+)
 from keelfs.transfer import uploads
 from tests.kit.real.cluster import Cluster
 from tests.kit.stores.fake_store import Call, FakeStore, certificates
@@ -43,7 +50,7 @@ Connect = Callable[[str], CloudStore]
 
 def failure(call: Callable[[], object]) -> ObjectStoreError:
     with pytest.raises(ObjectStoreError) as caught:
-        once(call)
+        without_retries(call)
     return caught.value
 
 
@@ -118,7 +125,7 @@ def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fa
         (404, b""),
     ],
 )
-def test_an_http_proxys_response_is_not_mistaken_for_the_stores(
+def test_an_http_proxys_response_is_not_mistaken_for_a_store_response(
     store: CloudStore, fake: FakeStore, status: int, page: bytes
 ) -> None:
     """Regression: a proxy's 200 acknowledged a block that was never stored, and its other responses caused an immediate EIO."""
@@ -136,7 +143,7 @@ def test_an_http_proxys_response_is_not_mistaken_for_the_stores(
             assert failure(call).transient
 
 
-def test_a_store_without_etags_gets_only_its_first_upload_twice(store: CloudStore, fake: FakeStore) -> None:
+def test_a_store_without_etags_causes_only_the_first_upload_to_be_repeated(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"data" * (call.command == "HEAD"))
     for key in "abc":
         store.put(key, [b"data"])
@@ -148,7 +155,7 @@ def test_a_store_without_etags_gets_only_its_first_upload_twice(store: CloudStor
     ]
 
 
-def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake: FakeStore) -> None:
+def test_access_denied_is_transient_only_for_the_first_seconds(store: CloudStore, fake: FakeStore) -> None:
     def is_transient(at_s: float) -> bool:
         times_s.append(at_s)
         return failure(read).transient
@@ -193,7 +200,7 @@ def test_a_slow_upload_that_makes_progress_succeeds(
     monkeypatch.setattr(http, "STALL_S", 2.0)
     store.close()
     fake.receive = slowly
-    once(partial(store.put, "large", [bytes(48 << 20)]))
+    without_retries(partial(store.put, "large", [bytes(48 << 20)]))
     assert ("PUT", "large", False) in [request[:3] for request in fake.seen]
 
 
@@ -209,7 +216,7 @@ def test_the_fallback_http_client_reuses_its_connection(store: CloudStore, fake:
 def test_obstore_is_bypassed_while_it_fails(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.is_native and call.cut()
     for _ in range(20):
-        assert once(partial(store.get, "x")) == b"0123456789"
+        assert without_retries(partial(store.get, "x")) == b"0123456789"
     assert sum(request[2] for request in fake.seen) == 3
     fake.fault = lambda call: None
     for _ in range(20):
@@ -245,14 +252,16 @@ def test_requests_and_urls_are_signed_with_the_stores_time(store: CloudStore, fa
             call.refuse(403, "RequestTimeTooSkewed")
 
     fake.now, fake.fault = lambda: time.time() + 7200, check
-    once(store.probe)
+    without_retries(store.probe)
     assert abs(store.signer().ahead_s - 7200) < 60
     fake.fault = lambda call: call.refuse(403, "RequestTimeTooSkewed", {"Date": None})
     assert "clock" in str(failure(partial(store.get, "x")))
 
 
 @pytest.mark.full
-def test_the_region_is_discovered(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_buckets_region_is_discovered_from_a_redirect(
+    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", fake.endpoint)
     fake.fault = lambda call: (
         "/eu-west-3/" not in call.headers["Authorization"] and call.reply(301, headers={"x-amz-bucket-region": "eu-west-3"})

@@ -10,7 +10,7 @@ import pytest
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.layout import ObjectNames
 from keelfs.objects.object_store import Availability, ObjectArchived, ObjectMissing, ObjectStoreError
-from keelfs.objects.tiered_store import TieredStore, UnderlyingStore, holds
+from keelfs.objects.tiered_store import TieredStore, UnderlyingStore, has_block
 from tests.kit.stores.emulators import MARKS
 from tests.kit.stores.fake_store import Call, FakeStore, google_key
 from tests.kit.stores.memory_store import MemoryStore
@@ -142,7 +142,7 @@ def test_a_class_change_on_gcs_sends_no_checksum(fake: FakeStore, connect: Conne
 
 def test_a_tiered_store_reads_an_archived_object_from_its_second_store(store: CloudStore) -> None:
     store.put_in_class("x", [bytes(500)], "GLACIER")
-    assert holds(store, "x", 1000)  # it may be compressed
+    assert has_block(store, "x", 1000)  # it may be compressed
     first, second = UnderlyingStore("first:", lambda: store), UnderlyingStore("second:", MemoryStore)
     with closing(TieredStore(first, second, primary=first, block_of=ObjectNames("v").block)) as tiered:
         with pytest.raises(ObjectArchived):

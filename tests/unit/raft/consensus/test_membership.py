@@ -71,19 +71,19 @@ _ROLES = st.dictionaries(st.sampled_from("abcdefghi"), st.booleans(), min_size=1
 def test_4_1_majorities_before_and_after_a_change_share_a_node(roles: dict[str, bool], name: str, action: str) -> None:
     voters = " ".join(node for node, is_voter in roles.items() if is_voter)
     learners = " ".join(node for node, is_voter in roles.items() if not is_voter)
-    now = membership_of(voters, learners)
-    assert members.decode(members.encode(now), 0) == now
+    before = membership_of(voters, learners)
+    assert members.decode(members.encode(before), 0) == before
     try:
         after = {
-            "add": partial(members.add, now, member(name, 999)),
-            "promote": partial(members.promote, now, name),
-            "remove": partial(members.remove, now, name),
+            "add": partial(members.add, before, member(name, 999)),
+            "promote": partial(members.promote, before, name),
+            "remove": partial(members.remove, before, name),
         }[action]()
     except Refused:
         return
-    assert len(now.voters ^ after.voters) <= 1
-    union_size = len(now.voters | after.voters)
-    assert not now.voters or now.quorum + after.quorum > union_size
+    assert len(before.voters ^ after.voters) <= 1
+    union_size = len(before.voters | after.voters)
+    assert not before.voters or before.quorum + after.quorum > union_size
 
 
 # -- one node --------------------------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ def test_a_dead_node_can_be_removed() -> None:
     lab = leading(1)
     lab.node.disconnected("n3")
     lab.node.change(remove("n3"), "change")
-    lab.ack("n2")  # it confirms the change
+    lab.ack("n2")  # n2 confirms the change
     lab.ack("n2")
     assert lab.events.answers["change"] == 1
     assert lab.node.members.voters == {"n1", "n2"}
@@ -273,7 +273,7 @@ def membership_without(name: str, lab: Lab) -> Membership:
 def test_a_removed_member_no_longer_counts_toward_the_quorum() -> None:
     lab = leading(1)
     lab.node.change(remove("n3"), "change")
-    lab.ack("n2")  # it confirms the change
+    lab.ack("n2")  # n2 confirms the change
     lab.ack("n3")
     assert "change" not in lab.events.results
     assert "n3" not in lab.node.peers

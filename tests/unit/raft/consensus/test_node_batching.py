@@ -60,7 +60,7 @@ def test_a_large_entry_or_the_first_after_a_pause_goes_to_all_followers() -> Non
 
 
 @pytest.mark.parametrize("ask", [write, read])
-def test_a_late_follower_is_replaced(ask) -> None:
+def test_a_late_follower_is_replaced_as_the_prompt_follower(ask) -> None:
     lab = leading(1)
     assert ask(lab) == ["n2"]
     assert wait(lab, TIMING.late_s) == ["n3"]
@@ -77,7 +77,7 @@ def test_a_follower_that_refuses_entries_counts_as_late() -> None:
     assert wait(lab, TIMING.late_s) == ["n3"]
 
 
-def test_a_follower_whose_connection_breaks_is_replaced_at_once() -> None:
+def test_a_disconnected_prompt_follower_is_replaced_immediately() -> None:
     lab = leading(1)
     write(lab)
     lab.node.disconnected("n2")

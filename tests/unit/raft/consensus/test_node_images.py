@@ -156,7 +156,7 @@ class Joining:
         self.lab.receive("n3", ImagePull(self.term, self.index, self.term, offset))
 
     @property
-    def is_kept(self) -> bool:
+    def is_log_retained(self) -> bool:
         return self.lab.raft_log.base_index <= self.index
 
 
@@ -167,7 +167,7 @@ def test_a_new_node_catches_up_with_one_image_however_long_each_phase_takes(capl
     scene.finish_image()
     scene.write(25, lambda: scene.pull(next(offsets)))
     scene.write(30, scene.answer)  # n3 installs the image
-    assert scene.is_kept
+    assert scene.is_log_retained
     scene.pull(len(CONTENT))
     peer = lab.node.peers["n3"]
     while peer.catch_up is not None:
@@ -177,7 +177,7 @@ def test_a_new_node_catches_up_with_one_image_however_long_each_phase_takes(capl
             lab.ack("n3")
             lab.node.trim(lab.node.handed_index)
     scene.write(30, lambda: None)
-    assert lab.raft_log.base_index > peer.match  # it is a follower like any other now
+    assert lab.raft_log.base_index > peer.match  # the log is no longer retained for n3
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
@@ -187,7 +187,7 @@ def test_the_log_is_not_retained_for_a_node_that_caught_up_and_then_left() -> No
     scene.pull(len(CONTENT))
     scene.lab.ack("n3")
     scene.write(6, lambda: None)
-    assert not scene.is_kept
+    assert not scene.is_log_retained
 
 
 @pytest.mark.parametrize("phase", ["made", "pulled", "installed", "continued"])
@@ -198,9 +198,9 @@ def test_the_log_is_not_kept_for_a_node_that_has_stalled(phase: str, caplog: pyt
         scene.write(1, lambda: scene.pull({"pulled": 0, "installed": 240, "continued": 250}[phase]))
     n3_action = scene.answer if phase in ("pulled", "continued") else lambda: None  # in these phases, replies are not progress
     scene.write(11, n3_action)
-    assert scene.is_kept
+    assert scene.is_log_retained
     scene.write(4, n3_action)
-    assert not scene.is_kept
+    assert not scene.is_log_retained
     assert "the log is no longer kept for n3: it has made no progress for 60 s" in caplog.text
     scene.write(3, lambda: scene.lab.receive("n3", AppendReply(scene.term, False, 5, 0)))
     assert caplog.text.count("a state image for n3 became outdated") == 1
@@ -400,13 +400,15 @@ def test_unflushed_entries_that_conflict_with_the_image_are_not_acknowledged() -
     assert all(reply.match <= lab.raft_log.durable_index for reply in lab.all(AppendReply))
 
 
-def test_after_a_failed_installation_the_node_continues_with_its_old_log() -> None:
+def test_after_a_failed_installation_the_old_log_is_applied_and_the_image_is_retried() -> None:
     lab = Lab(*[1] * 5)
     receive_image(lab)
     lab.node.install_failed()
     lab.receive("n2", lab.heartbeat(4, 5))
     assert lab.events.indexes == [1, 2, 3, 4, 5]
-    assert offered(lab) == [] or lab.images.installs == [META, META]
+    lab.apply_all()
+    assert offered(lab) == []  # the fake still has the whole image, so there is nothing to pull
+    assert lab.images.installs == [META, META]
 
 
 def test_a_full_disk_during_the_log_reset_after_an_image_applies_no_old_entries() -> None:

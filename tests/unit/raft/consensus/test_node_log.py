@@ -40,7 +40,7 @@ def log_of(lab: Lab) -> list[tuple[int, int]]:
         # a conflict after the previous index: the log is truncated at the conflicting entry
         ((1, 1, 2, 2), Append(3, 2, 1, 0, 0, (item(3, 3),)), (True, 3), [1, 1, 3]),
         ((1, 1, 2, 2), Append(3, 1, 1, 0, 0, (item(2, 1), item(3, 3), item(4, 3))), (True, 4), [1, 1, 3, 3]),
-        # after figure 7 (f): entries of two terms that no other node has
+        # as in figure 7 (f): entries of two terms that no other node has
         ((1, 1, 1, 2, 2, 2, 3, 3, 3), Append(8, 3, 1, 0, 0, (item(4, 4), item(5, 4))), (True, 5), [1, 1, 1, 4, 4]),
     ],
 )
@@ -299,7 +299,7 @@ def test_e2_an_acknowledgement_of_another_term_does_not_count() -> None:
     assert lab.node.peers["n2"].match == 2
 
 
-def test_figure_8_entries_of_earlier_terms_are_committed_with_one_of_this_term() -> None:
+def test_figure_8_old_term_entries_commit_only_with_an_entry_of_the_current_term() -> None:
     lab = Lab(1, 2, 2)
     term = lab.elect()
     lab.ack("n2", match=3)

@@ -46,8 +46,8 @@ def test_a_replicating_follower_gets_messages_up_to_the_flow_limits(messages: in
         (12, 12, 14, 1),
         (13, 13, 14, 0),
         (11, 11, 14, 2),  # part of a message
-        (10, 10, 14, 2),  # late
-        (3, 10, 14, 2),  # later still
+        (10, 10, 14, 2),  # a stale reply
+        (3, 10, 14, 2),  # an even older reply
         (20, 20, 21, 0),  # more than was sent: the follower already had these entries
     ],
 )

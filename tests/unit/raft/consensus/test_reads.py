@@ -226,7 +226,7 @@ def test_a_read_index_reply_is_followed_by_the_commit_index_if_it_is_unsent() ->
     lab.flush()
     lab.node.propose(b"x", "write")
     lab.flush()
-    lab.receive("n2", AppendReply(term, True, 3, 0))  # commits the write, which n3 does not know yet
+    lab.receive("n2", AppendReply(term, True, 3, 0))  # commits the write without notifying n3
     lab.receive("n3", ReadIndex(term, 78))
     lab.sent.clear()
     lab.node.peers["n3"].commit_sent = 2

@@ -31,13 +31,13 @@ class Private(NamedTuple):
 
     @property
     def attribute(self) -> str:
-        """The attribute's name on an object."""
+        """The method's name after Python's name mangling."""
         owner, _, method = self.name.partition(".")
         return f"_{owner}{method}" if method.startswith("__") and not method.endswith("__") else method
 
     @property
     def where(self) -> str:
-        """`by`, with its file name."""
+        """The place that `by` names, as `path:Class.method`."""
         return f"{_FILES[self.by.partition('.')[0]]}:{self.by}"
 
 

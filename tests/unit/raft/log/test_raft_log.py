@@ -317,7 +317,7 @@ def test_a_raft_log_is_locked_while_open_and_unusable_after_close() -> None:
     opened(disk).close()
 
 
-def test_a_start_that_fails_leaves_nothing_open() -> None:
+def test_a_failed_open_of_the_raft_log_leaks_no_files_or_locks() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk)
     fill(raft_log, 3)
@@ -545,7 +545,7 @@ def test_trimming_survives_a_power_loss_at_any_step() -> None:
         if raft_log.base_index < 20 and raft_log._base.value.membership.index < 20:
             assert raft_log.membership_at(19) == membership("n1", index=3), scenario
         elif raft_log.base_index < 19:
-            # The base file has entry 20's members, so it is committed.
+            # The base file has the membership of entry 20, so that entry is committed and must not be truncated.
             with pytest.raises(ValueError, match="cannot cut"):
                 raft_log.truncate_after(19)
             guarded += 1

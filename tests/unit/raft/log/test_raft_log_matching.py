@@ -9,13 +9,13 @@ import pytest
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.base import Installation, LogBase
 from keelfs.raft.log.hard_state import HardState
-from keelfs.raft.log.matching import FoundFiles, RepairSteps, match
+from keelfs.raft.log.matching import FileSummary, RepairSteps, match
 from keelfs.raft.membership import initial, single
 from tests.unit.raft.raft_log_harness import membership
 
 OLD, NEW = membership("n1", index=2), membership("n1", "n2", index=60)
-FRESH = FoundFiles("/node", 0, 1, 0, 0, HardState(), None)
-NODE = FoundFiles("/node", 10, 5, 20, 7, HardState(9, "n2"), LogBase(OLD))
+FRESH = FileSummary("/node", 0, 1, 0, 0, HardState(), None)
+NODE = FileSummary("/node", 10, 5, 20, 7, HardState(9, "n2"), LogBase(OLD))
 INSTALLING = replace(NODE, base=LogBase(OLD, Installation(100, 8, NEW)))
 
 
@@ -77,6 +77,6 @@ def test_a_pending_image_is_forgotten_if_the_state_has_passed_its_index() -> Non
         (replace(INSTALLING, state_index=100, hard_state=HardState(7, "n2")), "votes may be forgotten"),
     ],
 )
-def test_inconsistent_files_are_refused_with_the_reason(files: FoundFiles, message: str) -> None:
+def test_inconsistent_files_are_refused_with_the_reason(files: FileSummary, message: str) -> None:
     with pytest.raises(LogCorrupt, match=message):
         match(files)

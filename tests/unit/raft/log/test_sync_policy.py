@@ -34,7 +34,7 @@ def test_the_sync_policy_keeps_its_mode_between_the_thresholds() -> None:
     assert not after((SLOW, 50), (0.00085, 200)).inline(100)
 
 
-def test_large_batches_never_run_on_the_loop() -> None:
+def test_large_batches_are_never_synced_on_the_event_loop() -> None:
     assert not after((FAST, 50)).inline(1 << 20)
 
 

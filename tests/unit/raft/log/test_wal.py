@@ -86,12 +86,9 @@ def test_read_respects_its_byte_limit_but_returns_at_least_one_entry() -> None:
     record_bytes = record_size(40)
     for first in range(1, 31):
         assert [log_entry.index for log_entry in wal.read(first, 30, 0)] == [first]
-        assert [log_entry.index for log_entry in wal.read(first, 30, 3 * record_bytes)] == list(
-            range(first, min(first + 3, 31))
-        )
-        assert [log_entry.index for log_entry in wal.read(first, 30, 4 * record_bytes - 1)] == list(
-            range(first, min(first + 3, 31))
-        )
+        three_indexes = list(range(first, min(first + 3, 31)))
+        assert [log_entry.index for log_entry in wal.read(first, 30, 3 * record_bytes)] == three_indexes
+        assert [log_entry.index for log_entry in wal.read(first, 30, 4 * record_bytes - 1)] == three_indexes
     with pytest.raises(ValueError, match="not in the log"):
         wal.read(0, 3)
     with pytest.raises(ValueError, match="not in the log"):
@@ -188,7 +185,7 @@ def test_a_segment_left_by_a_killed_process_is_made_durable_before_use() -> None
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 6)
-    disk.plan(3, Fault.POWER)  # header, name, directory
+    disk.plan(3, Fault.POWER)  # the changes are: write the header, rename, sync the directory
     with pytest.raises(PowerLoss):
         wal.truncate_suffix(4)
     disk = disk.killed()

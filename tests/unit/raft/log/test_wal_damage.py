@@ -183,7 +183,7 @@ def test_another_format_version_is_refused_with_advice(version: int, advice: str
         SegmentHeader.decode(bytes(page), "x")
 
 
-def test_damage_after_opening_is_found_when_read() -> None:
+def test_wal_damage_that_occurs_after_opening_is_detected_on_read() -> None:
     disk = log_of([ENTRIES[:3]])
     wal = opened(disk)
     wal_files(disk)[0].cached[FIRST_RECORD + 40] ^= 1

@@ -27,8 +27,8 @@ STEPS = 25
 
 @dataclass
 class Model:
-    must: list[LogEntry] = field(default_factory=list)  # all entries after `start`, including trimmed ones
-    may: list[LogEntry] = field(default_factory=list)
+    required: list[LogEntry] = field(default_factory=list)  # all entries after `start`, including trimmed ones
+    optional: list[LogEntry] = field(default_factory=list)
     trimmed: int = 0
     start: int = 0
 
@@ -36,13 +36,13 @@ class Model:
         first = wal.first_index
         recovered = wal.read(first, wal.last_index) if wal.last_index >= first else []
         assert self.start < first <= max(self.trimmed, self.start) + 1
-        must = self.must[first - self.start - 1 :]
-        assert recovered[: len(must)] == must
-        extra = recovered[len(must) :]
-        assert extra == self.may[: len(extra)]
-        self.must += extra
-        self.may = []
-        assert wal.last_index == self.start + len(self.must) == wal.durable_index
+        required = self.required[first - self.start - 1 :]
+        assert recovered[: len(required)] == required
+        extra = recovered[len(required) :]
+        assert extra == self.optional[: len(extra)]
+        self.required += extra
+        self.optional = []
+        assert wal.last_index == self.start + len(self.required) == wal.durable_index
 
 
 class Life:
@@ -65,15 +65,15 @@ class Life:
         term = rng.randrange(1 << 30)
         sizes = [rng.choice((0, 5, 30, 300, 700)) for _ in range(rng.randint(1, 6))]
         batch = [LogEntry(wal.last_index + 1 + i, term, rng.randbytes(size)) for i, size in enumerate(sizes)]
-        model.may = batch
+        model.optional = batch
         wal.append(batch)
         try:
             wal.sync()
         except Refused:
-            model.may = []
-            assert wal.last_index == wal.durable_index == model.start + len(model.must)
+            model.optional = []
+            assert wal.last_index == wal.durable_index == model.start + len(model.required)
             return
-        model.must, model.may = model.must + batch, []
+        model.required, model.optional = model.required + batch, []
 
     def trim(self) -> None:
         index = self.rng.randint(self.wal.first_index - 1, self.wal.last_index)
@@ -83,15 +83,15 @@ class Life:
     def truncate(self) -> None:
         wal, model = self.wal, self.model
         index = self.rng.randint(max(wal.first_index - 1, wal.last_index - 8), wal.last_index)
-        prefix, suffix = model.must[: index - model.start], model.must[index - model.start :]
-        model.must, model.may = prefix, suffix
+        prefix, suffix = model.required[: index - model.start], model.required[index - model.start :]
+        model.required, model.optional = prefix, suffix
         model.trimmed = min(model.trimmed, index)
         try:
             wal.truncate_suffix(index)
         except Refused:
-            model.must, model.may = prefix + suffix, []
+            model.required, model.optional = prefix + suffix, []
         else:
-            model.may = []
+            model.optional = []
 
 
 def simulate(seed: int) -> None:

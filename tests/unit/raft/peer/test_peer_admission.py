@@ -19,9 +19,9 @@ import pytest
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.membership import Membership
 from keelfs.raft.peer import peer_wire as wire
-from keelfs.raft.peer.peer_admission import Reason, belongs
+from keelfs.raft.peer.peer_admission import Reason, is_admissible
 from keelfs.raft.peer.peer_transport import HelloState
-from keelfs.tls.certificates import CertificateError, make_ca, make_node
+from keelfs.tls.certificates import CertificateError, describe, make_ca, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.raft.peer_nodes import (
@@ -338,7 +338,7 @@ async def test_an_old_copy_of_a_disk_is_refused() -> None:
     b = await b.restart()
     await until(lambda: a.is_connected("n2"))
     await b.transport.close()
-    # It has the same start count as the original.
+    # The copy has the same start count as the original.
     copy = await replace(b, disk=image.killed(), events=[]).start(b.address)
     assert copy.book.start == b.book.start
     await until(lambda: ("n1", Reason.OLD_DISK) in copy.refusals())
@@ -406,17 +406,17 @@ async def test_renewed_peer_certificates_are_used_without_a_restart(tmp_path: Pa
     for connection in list(a.transport._all):
         connection.abort("cut by the test")
     await until(lambda: min(a.count("connected"), b.count("connected")) >= 3)
-    assert issuer.startswith("KeelFS CA")
+    assert issuer == describe(tmp_path / "ca.crt").name != describe(tmp_path / "ca.crt.old").name
 
 
 def test_a_peer_belongs_if_it_is_a_member_or_knows_a_newer_membership() -> None:
     member = Node("n1", address="h:1").member()
     ours = Membership((member,), 5)
-    assert belongs("n1", member.incarnation, 0, ours)
-    assert not belongs("n1", UUID, 5, ours)
-    assert belongs("n1", UUID, 6, ours)  # the peer knows a newer membership
-    assert not belongs("n4", UUID, 5, ours)
-    assert belongs("n4", UUID, 0, Membership())  # this node has no membership yet
+    assert is_admissible("n1", member.incarnation, 0, ours)
+    assert not is_admissible("n1", UUID, 5, ours)
+    assert is_admissible("n1", UUID, 6, ours)  # the peer knows a newer membership
+    assert not is_admissible("n4", UUID, 5, ours)
+    assert is_admissible("n4", UUID, 0, Membership())  # this node has no membership yet
 
 
 def test_the_peer_protocol_document_lists_every_refusal_reason() -> None:

@@ -50,31 +50,31 @@ def test_every_start_is_counted_and_gets_a_new_nonce() -> None:
 )
 def test_an_old_copy_of_a_disk_is_distinguished_from_the_current_disk(presented: KnownDisk, message: str | None) -> None:
     book = opened(FaultyDisk())
-    assert book.objection("n2", presented) is None
-    book.met("n2", disk_at(5))
+    assert book.rollback_evidence("n2", presented) is None
+    book.record_start("n2", disk_at(5))
     book.note_committed("n2", 4, 90)
     book.note_committed("n2", 4, 80)
-    objection = book.objection("n2", presented)
+    objection = book.rollback_evidence("n2", presented)
     assert (objection is None) if message is None else (objection is not None and message in objection)
 
 
 def test_a_new_disk_replaces_the_record_of_the_nodes_old_disk() -> None:
     book = opened(FaultyDisk())
-    book.met("n2", disk_at(5))
+    book.record_start("n2", disk_at(5))
     book.note_committed("n2", 4, 90)
-    book.met("n2", disk_at(1, TWO, incarnation=OTHER))
+    book.record_start("n2", disk_at(1, TWO, incarnation=OTHER))
     assert book.get("n2") == KnownDisk(OTHER, 1, TWO)
 
 
 def test_a_peers_start_is_saved_immediately_but_its_progress_only_by_save() -> None:
     disk = FaultyDisk()
     book = opened(disk)
-    book.met("n2", disk_at(5))
+    book.record_start("n2", disk_at(5))
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
     for index in range(1, 100):
         before = len(disk.writes)
         book.note_committed("n2", 4, index)
-        book.met("n2", disk_at(5))  # a reconnect changes nothing
+        book.record_start("n2", disk_at(5))  # a reconnect changes nothing
         assert len(disk.writes) == before
     book.save()
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE, 4, 99)
@@ -87,9 +87,9 @@ def test_a_failed_save_of_the_peer_book_is_logged_and_retried(caplog: pytest.Log
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.SYNC_FAILS)
-    book.met("n2", disk_at(5))
+    book.record_start("n2", disk_at(5))
     assert "could not be saved" in caplog.text
-    assert book.objection("n2", disk_at(4)) is not None
+    assert book.rollback_evidence("n2", disk_at(4)) is not None
     book.save()  # retries the write
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
@@ -98,7 +98,7 @@ def test_the_peer_book_uses_the_reserve_on_a_full_disk(caplog: pytest.LogCapture
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.NO_SPACE)
-    book.met("n2", disk_at(5))
+    book.record_start("n2", disk_at(5))
     assert "could not be saved" not in caplog.text
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
@@ -115,7 +115,7 @@ def test_the_start_count_always_increases_despite_disk_faults(budget: Budget) ->
                 book = opened(disk)
                 assert book.start > counted
                 counted = book.start
-                book.met("n2", disk_at(counted))
+                book.record_start("n2", disk_at(counted))
             except (PowerLoss, OSError):
                 pass
             disk = disk.rebooted(rng) if rng.random() < 0.6 else disk.killed()
@@ -124,7 +124,7 @@ def test_the_start_count_always_increases_despite_disk_faults(budget: Budget) ->
 
 def test_any_damage_to_the_peer_book_is_refused() -> None:
     disk = FaultyDisk()
-    opened(disk).met("n2", disk_at(5))
+    opened(disk).record_start("n2", disk_at(5))
     file = disk.names[f"{DIRECTORY}/{FILE_NAME}"]
     intact = bytes(file.cached)
     for offset in range(len(intact)):
@@ -139,8 +139,8 @@ def test_any_damage_to_the_peer_book_is_refused() -> None:
 def test_the_peer_book_evicts_the_least_recently_met_peers() -> None:
     book = opened(FaultyDisk())
     for number in range(2 * PEERS_MAX):
-        book.met(f"n{number}", disk_at(1))
-        book.met("n0", disk_at(1))
+        book.record_start(f"n{number}", disk_at(1))
+        book.record_start("n0", disk_at(1))
     assert book.get("n0") is not None
     assert book.get("n1") is None
     assert book.get(f"n{2 * PEERS_MAX - 1}") is not None

@@ -28,8 +28,8 @@ from keelfs.tls.contexts import TlsFiles
 from tests.kit.waiting import until
 from tests.unit.raft.peer_nodes import (
     CLUSTER,
-    PATIENT,
     QUICK,
+    TIMEOUT_S,
     Node,
     Stranger,
     certificates,
@@ -107,17 +107,17 @@ async def test_close_returns_if_a_dial_is_cancelled_just_as_it_connects(files: F
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
     await a.start()
     await b.start()
-    on_made, closing = a.transport.made, []
+    on_made, closing = a.transport.socket_connected, []
 
     def close_now(connection: PeerConnection) -> None:
         on_made(connection)
         if connection.dialed is not None and not closing:
             closing.append(asyncio.get_running_loop().create_task(a.transport.close()))
 
-    a.transport.made = close_now  # type: ignore[method-assign]
+    a.transport.socket_connected = close_now  # type: ignore[method-assign]
     a.set_members([a, b])
     await until(lambda: closing, "a call")
-    await asyncio.wait_for(closing[0], PATIENT)
+    await asyncio.wait_for(closing[0], TIMEOUT_S)
 
 
 @on_both_loops
@@ -142,7 +142,9 @@ async def test_messages_stay_in_order_under_load_in_both_directions(files: Files
 
 @on_both_loops
 async def test_the_largest_message_is_delivered(files: Files) -> None:
-    slow_dialing = PeerLimits(dialing=DialTiming(patience_s=60))  # a second connection would replace the one with the message
+    slow_dialing = PeerLimits(
+        dialing=DialTiming(initial_delay_s=60)
+    )  # a second connection would replace the one with the message
     a, b = Node("n1", files["n1"]), Node("n2", files["n2"], limits=slow_dialing)
     await start_cluster(a, b)
     largest = append(5, 16 << 20)
@@ -177,7 +179,7 @@ async def test_send_transmits_without_waiting_for_the_event_loop(made: Path, fil
             for _ in range(3):
                 read()
             arrived.set()
-            closing.wait(PATIENT)
+            closing.wait(TIMEOUT_S)
 
     closing = threading.Event()
     thread = threading.Thread(target=other_side)
@@ -185,7 +187,7 @@ async def test_send_transmits_without_waiting_for_the_event_loop(made: Path, fil
     await until(lambda: node.is_connected("n2"))
     for number in range(3):
         assert node.transport.send("n2", append(number, 20000))
-    assert arrived.wait(PATIENT), "the loop stands still, and nothing has left"
+    assert arrived.wait(TIMEOUT_S), "the loop stands still, and nothing has left"
     closing.set()
     thread.join()
 
@@ -237,7 +239,7 @@ async def test_a_node_admits_an_unknown_peer_that_has_a_newer_membership(files: 
 async def test_simultaneous_dials_leave_one_working_connection(files: Files) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
-    eager = replace(QUICK, dialing=replace(QUICK.dialing, patience_s=0.0))
+    eager = replace(QUICK, dialing=replace(QUICK.dialing, initial_delay_s=0.0))
     for _ in range(15):
         a, b = Node("n1", files["n1"], eager), Node("n2", files["n2"], eager)
         await start_cluster(a, b)
@@ -363,7 +365,7 @@ async def test_pings_are_answered_and_a_flood_closes_the_connection() -> None:
     peer.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     peer.reader._transport.pause_reading()  # type: ignore[attr-defined]  # the peer never reads the pongs
     with contextlib.suppress(ConnectionError):
-        async with asyncio.timeout(PATIENT):
+        async with asyncio.timeout(TIMEOUT_S):
             await send_flood()
     await until(lambda: not node.transport.connected())
 
@@ -418,7 +420,7 @@ async def test_close_returns_even_if_the_peer_does_not_read() -> None:
     connection._transport.pause_reading()
     for number in range(300):
         a.transport.send("n2", append(number, 100_000))
-    async with asyncio.timeout(PATIENT):
+    async with asyncio.timeout(TIMEOUT_S):
         await a.transport.close()
 
 

@@ -120,9 +120,8 @@ def test_the_largest_hello_fits_the_pre_handshake_frame_limit() -> None:
     )
     assert decode(encode(widest)) == widest
     assert len(encode(widest)) < wire.STRANGER_BYTES_MAX
-    assert (
-        len(encode(wire.PeerRefusal("x" * 32, "\U0001f512" * wire.DETAIL_MAX))) > wire.STRANGER_BYTES_MAX
-    )  # which is why a refusal's detail is truncated
+    # The largest refusal would not fit, which is why its detail is truncated.
+    assert len(encode(wire.PeerRefusal("x" * 32, "\U0001f512" * wire.DETAIL_MAX))) > wire.STRANGER_BYTES_MAX
 
 
 @given(st.binary(max_size=300))
