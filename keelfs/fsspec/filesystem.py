@@ -19,7 +19,7 @@ from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from fsspec import __version__ as fsspec_version
-from fsspec.asyn import AsyncFileSystem, get_loop
+from fsspec.asyn import AsyncFileSystem, get_loop, reset_lock
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.utils import isfilelike, stringify_path
 
@@ -58,6 +58,10 @@ _SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is
 #: Options of other file systems. If they were ignored, the program would run with other rights than it has asked for.
 _CREDENTIALS: Final = ("token", "key", "secret")
 _BLOCKCACHE_OMITS_SIZE: Final = tuple(map(int, fsspec_version.split(".")[:2])) < (2025, 5)
+
+# A forked child has no thread for the inherited event loop, so its first call would hang. Newer releases of fsspec drop that
+# loop themselves, but those of 2024 do not.
+os.register_at_fork(after_in_child=reset_lock)
 
 
 class _Move(NamedTuple):
