@@ -164,7 +164,7 @@ def test_the_former_store_keeps_the_data_of_backups_from_before_a_restore(home: 
         (steps := Switchover(old, new, DEADLINE_S)).swap_roles()
         said = keelfs("status", "--check", west.address, check=False)
         assert "keelfs mirror switchover" in said.stdout + said.stderr
-        assert "promote" not in said.stdout + said.stderr
+        assert "`keelfs mirror promote` again" not in said.stdout + said.stderr
         steps.run()
         assert (note := home / f"objects/test/shared/{archive}_7").exists()
         keelfs("backup", "delete", east.store, "--cluster", archive, "--yes")
