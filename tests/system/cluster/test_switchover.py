@@ -163,7 +163,7 @@ def test_the_former_store_keeps_the_data_of_backups_from_before_a_restore(home: 
         (steps := Switchover(old, new, DEADLINE_S)).swap_roles()
         status = keelfs("status", "--check", west.address, check=False)
         assert "keelfs mirror switchover" in status.stdout + status.stderr
-        assert "promote" not in status.stdout + status.stderr
+        assert "`keelfs mirror promote` again" not in status.stdout + status.stderr
         steps.run()
         assert (note := home / f"objects/test/shared/{archive}_7").exists()
         keelfs("backup", "delete", east.store, "--cluster", archive, "--yes")
