@@ -42,7 +42,7 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
         if event == "call" and frame.f_code.co_filename.startswith(_PACKAGE):
             calls[f"{frame.f_code.co_filename.removeprefix(_PACKAGE)}:{frame.f_code.co_qualname}"] += 1
 
-    async def ask() -> dict[str, Counter[str]]:
+    async def send_requests() -> dict[str, Counter[str]]:
         calls_by_op = {}
         with contextlib.closing(await Session.attach(listen, "calls", None)) as session:
             for name in ("create", "lookup"):
@@ -61,7 +61,7 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
             CreateVolume("calls", json.dumps({"store": f"file://{home}/objects"}), 0, 0, 0o755)
         )
         sys.setprofile(count)
-        return await asyncio.to_thread(asyncio.run, ask())
+        return await asyncio.to_thread(asyncio.run, send_requests())
     finally:
         sys.setprofile(None)
         await server.stop()

@@ -35,7 +35,7 @@ from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, frame
 
 FILES_EACH: Final = 1000
 SLOWDOWN_MAX: Final = 3
-#: The server's own memory, which the limit adds to the page cache.
+#: The server's own memory, which is added to the page cache's size to get the cgroup's limit.
 PROCESS_BYTES: Final = 96 << 20
 _CACHED_NAMES: Final = 200
 _SERVER: Final = "import runpy; {}; runpy.run_module('keelfs.metaserver', run_name='__main__')"
@@ -162,7 +162,7 @@ def _run_cold_load(
 
 
 def _resource_usage(pid: int) -> tuple[int, float]:
-    """The page faults of the main thread, and the CPU seconds of the process."""
+    """Return the major page faults of the main thread, and the CPU seconds of the process."""
     thread_stat, process_stat = (
         Path(path).read_text().rpartition(")")[2].split() for path in (f"/proc/{pid}/task/{pid}/stat", f"/proc/{pid}/stat")
     )
@@ -228,8 +228,8 @@ def table(rows: Sequence[Row]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cold_state", description=__doc__)
     parser.add_argument("--files", type=int, default=100_000_000, help="each takes 360 bytes of the disk")
-    parser.add_argument("--seconds", type=float, default=60, help="of each load")
-    parser.add_argument("--read-iops", type=int, default=1000, help="of the server's disk; 0: no limit")
+    parser.add_argument("--seconds", type=float, default=60, help="duration of each load")
+    parser.add_argument("--read-iops", type=int, default=1000, help="limit on the server's disk reads per second; 0: no limit")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()

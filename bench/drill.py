@@ -89,7 +89,7 @@ def keelfs(*words: object, env: Mapping[str, str]) -> str:
     return process.stdout
 
 
-def written(tenant: str, number: int) -> tuple[bytes, int, bytes]:
+def expected_file(tenant: str, number: int) -> tuple[bytes, int, bytes]:
     """Return the deterministic contents, mode and extended attribute of a tenant's numbered file."""
     rng = random.Random(f"{tenant} {number}")
     return rng.randbytes(rng.choice(_SIZES)), rng.choice(_MODES), b"%d" % number
@@ -105,7 +105,7 @@ def _write(tenant: _Tenant, rate: float, is_lost: threading.Event) -> None:
     try:
         while not is_lost.wait((due_s := due_s + 1 / rate) - time.monotonic()):
             number = len(tenant.acknowledged)
-            data, mode, attribute = written(tenant.name, number)
+            data, mode, attribute = expected_file(tenant.name, number)
             for name in (_HEAD, str(number)):
                 with open(top / ".draft", "wb") as file:
                     file.write(data)
@@ -133,7 +133,7 @@ def compare_files(tenant: str, top: Path, counts: range) -> int:
         raise BenchError(f"{top} has {count} files, which are not the first {counts.start} to {counts.stop - 1}")
     for name, number in expected.items():
         path = top / name
-        if (path.read_bytes(), path.stat().st_mode & 0o777, os.getxattr(path, NUMBER)) != written(tenant, number):
+        if (path.read_bytes(), path.stat().st_mode & 0o777, os.getxattr(path, NUMBER)) != expected_file(tenant, number):
             raise BenchError(f"{path} differs from what was written")
     return count
 
@@ -178,8 +178,8 @@ class _Site:
         finally:
             mount.stop()
 
-    def _place(self, top: Path, tenant: _Tenant) -> Path:
-        """The tenant's directory in the whole tree."""
+    def _tenant_directory(self, top: Path, tenant: _Tenant) -> Path:
+        """Return the tenant's directory below `top`, a mount of the whole tree."""
         return top / tenant.url.removeprefix(self._url("")).removeprefix(f"{_VOLUMES[0]}/")
 
     def start(self) -> None:
@@ -197,7 +197,7 @@ class _Site:
         self._keelfs("volume", "attach", _VOLUMES[1], self._url("/".join(_VOLUMES)))
         with self._whole_tree() as top:
             for tenant in self.tenants:
-                self._place(top, tenant).mkdir()
+                self._tenant_directory(top, tenant).mkdir()
         for tenant in self.tenants:
             make_client(plan.certs, tenant.name)
             self._keelfs("grant", "add", tenant.name, tenant.url)
@@ -239,7 +239,9 @@ class _Site:
         for program in (*self._nodes.values(), *(tenant.mount for tenant in self.tenants)):
             program.wait()
         wait_until(
-            lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in group_pids), "a server lives", plan.log(plan.nodes[0])
+            lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in group_pids),
+            "a killed server is still running",
+            plan.log(plan.nodes[0]),
         )
         return killed_s
 
@@ -281,7 +283,7 @@ class _Site:
                 }
                 for name, snapshot in list(tenant.snapshots.items()):
                     if name in holds:
-                        compare_files(tenant.name, self._place(top, tenant) / ".snapshots" / name, snapshot.counts)
+                        compare_files(tenant.name, self._tenant_directory(top, tenant) / ".snapshots" / name, snapshot.counts)
                     if holds.get(name) != ["drill"]:
                         lost.append(tenant.snapshots.pop(name).created_s)
         self._keelfs("fsck", "--deep", f"keel://{self._plan.authority}")
@@ -289,8 +291,9 @@ class _Site:
 
 
 def _work_until_loss(site: _Site, rate: float, seconds: float) -> float:
-    """Run the workload, kill the site, and return the time of the kill. A random delay varies the age of the last
-    log upload.
+    """Run the workload, kill the site, and return the time of the kill.
+
+    A random delay varies the age of the last log upload.
     """
     is_lost, until_s = threading.Event(), time.monotonic() + seconds
     with ThreadPoolExecutor(len(site.tenants), "writer") as pool:

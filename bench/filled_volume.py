@@ -80,8 +80,9 @@ class _Tree:
         self._names = [b"f%07d" % number for number in range(files_each)]
 
     def merged(self, old: dict[bytes, bytes]) -> Iterator[Iterable[Pair]]:
-        """Yield the whole state in key order, in groups. Within each prefix the files sort last, as they have the highest
-        numbers.
+        """Yield the whole state in key order, in groups.
+
+        Within each prefix the files sort last, as they have the highest numbers.
         """
         base = old | dict(self._directory_pairs()) | dict(self._totals())
         generators: dict[bytes, Callable[[int, range, range], Iterable[Pair]]] = {

@@ -161,7 +161,7 @@ def measure(home: Path, groups: int, quota: float, seconds: float, rounds: int) 
     return runs
 
 
-def gains(runs: Mapping[Case, Sequence[Run]], case: Case) -> list[float]:
+def speedups(runs: Mapping[Case, Sequence[Run]], case: Case) -> list[float]:
     """Return each round's speedup over a single group."""
     return [scaled.changes / baseline.changes for scaled, baseline in zip(runs[case], runs[Case(1)], strict=True)]
 
@@ -170,7 +170,7 @@ def table(runs: Mapping[Case, Sequence[Run]]) -> str:
     head = "| changes in | groups | a second | times one group | range | goal | CPU for a change | CPU of the load "
     lines = [f"{head}| messages a second | a second when idle | for a change |", "|---" * 11 + "|"]
     for case, case_runs in runs.items():
-        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), gains(runs, case)
+        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), speedups(runs, case)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if case.groups > 1 else " | "
         goal = GOAL if case.groups > 1 and not case.is_hot else ""
         cpu = f"{median.servers_cpu / median.changes * 1e6:.0f} µs | {median.load_cpu:.1%}"
@@ -183,8 +183,8 @@ def table(runs: Mapping[Case, Sequence[Run]]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.group_scaling", description=__doc__)
     parser.add_argument("--groups", type=int, default=8, choices=range(2, 65), metavar="N")
-    parser.add_argument("--quota", type=float, default=0.15, help="of a core, for each group")
-    parser.add_argument("--seconds", type=float, default=4, help="of each run")
+    parser.add_argument("--quota", type=float, default=0.15, help="fraction of a core for each group")
+    parser.add_argument("--seconds", type=float, default=4, help="duration of each run")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()

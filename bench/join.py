@@ -54,8 +54,9 @@ _IMAGE_LOG_MESSAGE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
 def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
-    """Return the pairs of a state with this many files, in key order. The core creates one file in `small`; the rest are
-    copies.
+    """Return the key-value pairs of a state with this many files, in key order.
+
+    The core creates one file in `small`; the rest are copies.
     """
     cred = ops.Cred(0, 0, skip_checks=True)
 
@@ -239,9 +240,11 @@ def table(row: dict[str, Any]) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.join", description=__doc__)
     parser.add_argument("--files", type=int, default=20_000_000, help=f"at least {WRITERS}")
-    parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
+    parser.add_argument("--rate", type=float, default=3.0, help="write rate, in MB/s of log")
     parser.add_argument("--timeout", type=float, default=360.0, help="seconds that a step may make no progress")
-    parser.add_argument("--home", type=Path, default=Path(__file__).with_name("peers-state"), help="where the nodes live")
+    parser.add_argument(
+        "--home", type=Path, default=Path(__file__).with_name("peers-state"), help="directory for the nodes' data"
+    )
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")

@@ -23,7 +23,7 @@ from typing import Final
 from bench import join, processes
 from bench.goals import Row, report
 from bench.latencies import percentiles
-from bench.programs import answers, run, spawn, stop, wait_until
+from bench.programs import is_listening, run, spawn, stop, wait_until
 from bench.worst.client import Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.free_ports import free_port_pair
@@ -66,7 +66,7 @@ class Site:
         log = self.home / "server.log"
         self.server = spawn([*_KEELFS, "server", f"--data={self.home}/meta", "--session-ttl=1h"], log)
         self._stack.callback(stop, [self.server])
-        wait_until(lambda: answers(self._port + 1), "the server does not start", log)
+        wait_until(lambda: is_listening(self._port + 1), "the server does not start", log)
         with cluster_client(self.url, "") as client:
             client.finalize()  # waits until the server leads
 
@@ -83,7 +83,7 @@ class Site:
                 session.all(("mknod", {**fields, "name": b"f%d" % number}) for number in range(min(_FILES_EACH, files - first)))
         return top
 
-    def beside(self, work: Callable[[], object]) -> tuple[float, list[float]]:
+    def time_with_other_client(self, work: Callable[[], object]) -> tuple[float, list[float]]:
         """Run `work` while another client makes changes. Return its duration and the latency of each change, in seconds."""
         ino = self.fill(os.urandom(8).hex().encode(), 0)
         processes.await_idle([self.server.pid])
@@ -98,9 +98,11 @@ class Site:
 
 def cloning(site: Site, files: int) -> Iterator[Row]:
     top = site.fill(b"original", files)
-    _, idle_s = site.beside(lambda: time.sleep(_IDLE_S))
+    _, idle_s = site.time_with_other_client(lambda: time.sleep(_IDLE_S))
     with site.session() as session:
-        clone_s, busy_s = site.beside(lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy"))
+        clone_s, busy_s = site.time_with_other_client(
+            lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy")
+        )
     idle_ms, busy_ms = (percentiles(waits_s)["p99_us"] / 1000 for waits_s in (idle_s, busy_s))
     yield Row(f"a clone of {files:,} files, s", clone_s)
     yield Row(f"another client's p99 meanwhile, as a multiple of its idle {idle_ms:.1f} ms", busy_ms / idle_ms)
@@ -134,7 +136,7 @@ def removing(site: Site, files: int) -> Iterator[Row]:
 
     command = [*_KEELFS, "quota", "set", site.url, "--inodes", str(2 * files)]
     yield Row("`keelfs quota set`, s", _seconds(lambda: run(command)), at_most=5)
-    removal_s, waits_s = site.beside(remove)
+    removal_s, waits_s = site.time_with_other_client(remove)
     yield Row(f"the removal of {files:,} files, inodes a second", files / removal_s, at_least=20_000)
     yield Row("another client's longest change meanwhile, ms", max(waits_s) * 1000, at_most=100)
 

@@ -39,7 +39,7 @@ LOADS: Final = {
 }
 
 
-class Race(NamedTuple):
+class Comparison(NamedTuple):
     """A keelfs command and the standard tool that it is compared with.
 
     `PATH` in the command lines stands for the directories. `share` is the fraction of the files that they count or list.
@@ -50,10 +50,10 @@ class Race(NamedTuple):
     share: float
 
 
-RACES: Final = (
-    Race("usage PATH --json", "du -s PATH", 1),
-    Race("find PATH --larger 4K --unmodified 0s", "find PATH -type f -size +4k -cmin +0", 0.1),
-    Race("find PATH --name *7", "find PATH -type f -name *7", 0.1),  # find(1) only lists directories
+COMPARISONS: Final = (
+    Comparison("usage PATH --json", "du -s PATH", 1),
+    Comparison("find PATH --larger 4K --unmodified 0s", "find PATH -type f -size +4k -cmin +0", 0.1),
+    Comparison("find PATH --name *7", "find PATH -type f -name *7", 0.1),  # find(1) only lists directories
 )
 
 
@@ -76,17 +76,17 @@ def _timed(line: str, paths: Sequence[str], pids: Sequence[int], program: Sequen
     return time.monotonic() - began_s, processes.cpu_s(pids) + processes.children_cpu_s() - cpu_s, output
 
 
-def _race(race: Race, home: Path, url: str, pid: int, files: int, sample: int) -> str:
+def _compare(pair: Comparison, home: Path, url: str, pid: int, files: int, sample: int) -> str:
     with _mounted(home, url) as mount:
         sample_dirs = [f"{home}/mnt/d{number:07}" for number in range(sample // FILES_EACH)]
-        their_s, their_cpu_s, _ = _timed(race.theirs, sample_dirs, [pid, mount])
-        our_s, our_cpu_s, output = _timed(race.ours, [f"{home}/mnt"], [pid, mount], _KEELFS)
-    if (json.loads(output)["total"]["files"] if "--json" in race.ours else output.count("\n")) != round(files * race.share):
-        raise BenchError(f"keelfs {race.ours} has missed files: {output[-500:]}")
+        their_s, their_cpu_s, _ = _timed(pair.theirs, sample_dirs, [pid, mount])
+        our_s, our_cpu_s, output = _timed(pair.ours, [f"{home}/mnt"], [pid, mount], _KEELFS)
+    if (json.loads(output)["total"]["files"] if "--json" in pair.ours else output.count("\n")) != round(files * pair.share):
+        raise BenchError(f"keelfs {pair.ours} has missed files: {output[-500:]}")
     their_s = their_s * files / sample
     ratio = their_s / our_s
     return (
-        f"| `keelfs {race.ours}` | {our_s:.1f} s | {our_cpu_s * 1e6 / files:.1f} µs | `{race.theirs}` | {their_s:.1f} s "
+        f"| `keelfs {pair.ours}` | {our_s:.1f} s | {our_cpu_s * 1e6 / files:.1f} µs | `{pair.theirs}` | {their_s:.1f} s "
         f"| {their_cpu_s * 1e6 / sample:.1f} µs | {ratio:.1f}{', **missed**' * (ratio < SPEEDUP_MIN)} |"
     )
 
@@ -96,17 +96,17 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
     words, policy = LOADS[load]
     with (
         server(data) as (_, address, admin),
-        closing(AdminClient(admin)) as calls,
+        closing(AdminClient(admin)) as admin_client,
         closing(Client(address, files // FILES_EACH)) as client,
     ):
-        calls.set_volume("big", '{"trash_days": 1}')
+        admin_client.set_volume("big", '{"trash_days": 1}')
         cached = [client.lookup() for _ in range(200)]
         client.ask(cached)
         until_s = time.monotonic() + seconds / 2
-        inodes = calls.volume("big").inodes_used
+        inodes = admin_client.volume("big").inodes_used
         idle_us = maintenance.lookup_latencies(client, cached, lambda: time.monotonic() < until_s)["p99_us"]
         if policy:
-            calls.set_policy("big", b"", policy)  # not through the CLI, whose preview takes as long as a pass
+            admin_client.set_policy("big", b"", policy)  # not through the CLI, whose preview takes as long as a pass
         began_s, log = time.monotonic(), data.with_name("load.log")
         tool = programs.spawn([*_KEELFS, *words.split(), f"keel://{address}/big", "--admin", admin], log)
         try:
@@ -117,7 +117,7 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
         finally:
             programs.stop([tool])
         ratio = busy["p99_us"] / idle_us
-        removed = inodes - calls.volume("big").inodes_used
+        removed = inodes - admin_client.volume("big").inodes_used
         if (removed > 0) != (load == _PURGE):
             raise BenchError(f"{load} has removed {removed} files, so its latencies would mislead")
         return (
@@ -136,8 +136,8 @@ def _create(top: Path, files: int) -> None:
 
 def purges(home: Path, files: int) -> Iterator[str]:
     """Compare each way of removing files with the rate at which one mount creates them, on a new server. Raises BenchError."""
-    with server(home / "meta") as (pid, address, admin), closing(AdminClient(admin)) as calls:
-        create_volume(calls, "purge", {"store": f"file://{home}/objects", "trash_days": 1, "backup_interval_s": 0})
+    with server(home / "meta") as (pid, address, admin), closing(AdminClient(admin)) as admin_client:
+        create_volume(admin_client, "purge", {"store": f"file://{home}/objects", "trash_days": 1, "backup_interval_s": 0})
         os.environ["KEELFS_ADMIN"] = admin
         top = home / "mnt"
         rates: list[float] = []
@@ -162,7 +162,7 @@ def purges(home: Path, files: int) -> Iterator[str]:
             _create(top / "tree", files)
             remove = command(*_KEELFS, "file", "remove", f"{top}/tree", "--skip-trash", "--wait")
             yield row("the leader deletes a tree, as it does an expired hour of the trash", remove, files)
-            calls.set_policy("purge", b"old", "remove unmodified=1s name=f*")
+            admin_client.set_policy("purge", b"old", "remove unmodified=1s name=f*")
             yield row("a policy moves them to the trash", command(*_KEELFS, "policy", "run", f"{top}/old"), files)
             yield row("`find -delete` empties the trash", command("find", f"{top}/.trash", "-mindepth", "3", "-delete"), 0)
 
@@ -174,10 +174,10 @@ def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
         (home / "filled").touch()
     yield f"{files:,} files, {os.cpu_count()} cores. du and find read {sample:,} of them, and their times are scaled up.\n"
     yield "| command | time | CPU a file | on a cold mount | time | CPU a file | ratio |\n|---|---|---|---|---|---|---|"
-    for race in RACES:
+    for comparison in COMPARISONS:
         with server(home / "meta") as (pid, address, admin):  # restart the server to drop its cached listings
             os.environ["KEELFS_ADMIN"] = admin
-            yield _race(race, home, f"keel://{address}/big", pid, files, sample)
+            yield _compare(comparison, home, f"keel://{address}/big", pid, files, sample)
     yield "\n| lookups of another client during | measured for | files removed | p99 | idle p99 | ratio |\n" + "|---" * 6 + "|"
     for load in LOADS:
         with tempfile.TemporaryDirectory(dir=home) as scratch:

@@ -63,8 +63,9 @@ class Site:
         )
 
     def page(self, first: int) -> list[float]:
-        """List one page, starting at key number `first`. Return the elapsed seconds, and the gateway's and server's CPU
-        seconds.
+        """List the page that starts at key number `first`.
+
+        Return the elapsed seconds, and the CPU seconds of the gateway and of the server.
         """
         # The prefix leaves out the directory that `Node` makes.
         parameters = {"Bucket": "all", "Prefix": "file-", "StartAfter": join.name_of(first - 1).decode() if first else ""}
@@ -89,7 +90,7 @@ def _row(title: str, pages: Sequence[list[float]]) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.listings", description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"at least {2 * PAGE} for each round")
-    parser.add_argument("--rounds", type=int, default=15, help="pages from the middle, each another one")
+    parser.add_argument("--rounds", type=int, default=15, help="number of distinct pages to list from the middle")
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")

@@ -88,7 +88,7 @@ class Session(asyncio.Protocol):
         assert answered.last is not None
         return answered.last
 
-    async def run(self, requests: Sequence[pb.Request], *, change: bool, in_flight: int, holds: bool = False) -> Answered:
+    async def run(self, requests: Sequence[pb.Request], *, change: bool, in_flight: int, holds: bool = False) -> RunResult:
         """Send all requests and return their timings. This assigns their IDs, and the seqs of changes. Raises BenchError."""
         self._raise_if_failed()
         first = self._next_id
@@ -105,7 +105,7 @@ class Session(asyncio.Protocol):
         self._send(run, in_flight)
         await run.done
         self._run = None
-        return Answered(run.latencies, time.perf_counter() - started, time.process_time() - cpu, run.last)
+        return RunResult(run.latencies, time.perf_counter() - started, time.process_time() - cpu, run.last)
 
     def close(self) -> None:
         if self._transport is not None:
@@ -158,7 +158,7 @@ class Session(asyncio.Protocol):
                 return
 
 
-class Answered(NamedTuple):
+class RunResult(NamedTuple):
     """The result of a run: each latency in response order, the total time, this process's CPU time, and the last response.
 
     All times are in seconds.

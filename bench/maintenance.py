@@ -39,7 +39,7 @@ TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
     "fsck": ("fsck {url} --json", lambda output, files: json.loads(output)["objects"] == files // 10),
 }
 FSCK_BYTES_MAX: Final = 2 << 30
-#: The processes' own memory, which the limit adds to the page cache.
+#: The processes' own memory, which is added to the page cache's size to get the cgroup's limit.
 PROCESS_BYTES: Final = 256 << 20
 #: The state, and two copies of it for fsck.
 _DISK_BYTES_PER_FILE: Final = 650
@@ -136,7 +136,7 @@ HEAD: Final = """| tool | time | CPU a file: command | server | memory of the co
 |---|---|---|---|---|---|---|---|---|"""
 
 
-def line(row: Row, files: int) -> str:
+def format_row(row: Row, files: int) -> str:
     cpu = [f"{seconds * 1e6 / files:.1f} µs" for seconds in (row.cpu_s, row.server_cpu_s)]
     latencies = [f"{us / 1000:.2f} ms" for us in (row.p50_us, row.p99_us, row.idle_p99_us)]
     ratio = f"{row.slowdown:.1f}" + (", **missed**" if row.slowdown > SLOWDOWN_MAX else "")
@@ -158,7 +158,10 @@ def run(home: Path, files: int, tools: Sequence[str]) -> Iterator[tuple[str, lis
     for name in tools:
         rows[name] = measure(home, files, name, memory)
         results.write_text(json.dumps(rows))
-        yield "\n".join([conditions, HEAD, *(line(rows[tool], files) for tool in TOOLS if tool in rows)]), list(rows.values())
+        yield (
+            "\n".join([conditions, HEAD, *(format_row(rows[tool], files) for tool in TOOLS if tool in rows)]),
+            list(rows.values()),
+        )
 
 
 def main() -> int:

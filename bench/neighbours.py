@@ -89,7 +89,7 @@ def _times_s(work: Callable[[int], None], first: int, pause_s: float) -> list[fl
     return times_s
 
 
-def _carried_bytes() -> int:
+def _loopback_bytes() -> int:
     return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
 
 
@@ -112,9 +112,9 @@ def _row(site: Site, load: str, *, is_link: bool) -> str:
             stack.callback(os.kill, pid, signal.SIGKILL)
         stack.callback(os.killpg, neighbor.pid, signal.SIGKILL)
         time.sleep(2)
-        began_s, before = time.monotonic(), _carried_bytes()
+        began_s, before = time.monotonic(), _loopback_bytes()
         times_s = _times_s(work, ROUNDS, 0.23)
-        rate = (_carried_bytes() - before) / (time.monotonic() - began_s)
+        rate = (_loopback_bytes() - before) / (time.monotonic() - began_s)
     if rate < RATE / 2:
         raise BenchError(f"the neighbour that {load} has not filled the link; use an idle machine")
     goal_s = 3 * alone_s + BLOCK_S

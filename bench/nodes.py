@@ -44,8 +44,9 @@ def start_learners(stack: ExitStack, client: AdminClient, plan: local_plan.Local
 
 
 class RaftGroups(NamedTuple):
-    """One node with TLS and several Raft groups. `pids` lists its servers in group order. `store` is a store URL
-    for volumes.
+    """One node with TLS and several Raft groups.
+
+    `pids` lists its servers in group order. `store` is a store URL for volumes.
     """
 
     supervisor: Supervisor

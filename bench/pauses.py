@@ -131,7 +131,7 @@ def _move(home: Path, files: int) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.pauses", description=__doc__)
     parser.add_argument("--only", choices=("faults", "mirror", "move"))
-    parser.add_argument("--files", type=int, default=1_000_000, help=f"of the volume that moves; a multiple of {_FILES_EACH}")
+    parser.add_argument("--files", type=int, default=1_000_000, help=f"files in the moved volume; a multiple of {_FILES_EACH}")
     options = parser.parse_args()
     parts: dict[str, Callable[[Path], None]] = {"faults": _faults, "mirror": _mirror}
     parts["move"] = partial(_move, files=options.files)

@@ -132,10 +132,10 @@ def _report_claims(namespace: _Namespace, other: _Namespace) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.pods", description=__doc__)
-    parser.add_argument("--image", default="python:3.11-slim", help="of the pods; it needs python3 and coreutils")
-    parser.add_argument("--storage-class", default="keelfs", help="it must bind claims immediately")
+    parser.add_argument("--image", default="python:3.11-slim", help="the pods' image; it needs python3 and coreutils")
+    parser.add_argument("--storage-class", default="keelfs", help="a StorageClass, which must bind claims immediately")
     parser.add_argument("--rounds", type=int, default=5, help="starts of each kind of pod")
-    parser.add_argument("--cpu", default="500m", help="of the busy application; the worst case is all that a node has left")
+    parser.add_argument("--cpu", default="500m", help="the busy application's CPU; the worst case is all of a node's free CPU")
     options = parser.parse_args()
     try:
         with _namespace(options) as namespace, _namespace(options) as other:

@@ -54,7 +54,7 @@ def wait_until(condition: Callable[[], bool], failure: str, log: Path) -> None:
         time.sleep(0.05)
 
 
-def answers(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Return whether this local port accepts connections."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=0.2):

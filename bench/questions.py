@@ -39,8 +39,9 @@ def command_s(plan: LocalPlan, *words: str) -> float:
 
 @contextmanager
 def dashboard(plan: LocalPlan, volume: str) -> Iterator[Callable[[str], float]]:
-    """Run a dashboard, and yield a function that times a page. Each call logs in again, because results are cached
-    per login.
+    """Run a dashboard, and yield a function that times a page.
+
+    Each call logs in again, because results are cached per login.
     """
     port = free_ports(1, 1)[0]
     words = ["cluster", "dashboard", plan.authority, "--listen", f"127.0.0.1:{port}", *_options(plan)]

@@ -204,7 +204,7 @@ def measure(home: Path, sizes: Sequence[int], quota: float, seconds: float, roun
     return runs
 
 
-def gains(runs: Mapping[tuple[Tree, int], Sequence[Run]], tree: Tree, size: int) -> list[float]:
+def speedups(runs: Mapping[tuple[Tree, int], Sequence[Run]], tree: Tree, size: int) -> list[float]:
     """Return each round's speedup over a single node."""
     return [scaled.lookups / baseline.lookups for scaled, baseline in zip(runs[tree, size], runs[tree, 1], strict=True)]
 
@@ -213,7 +213,7 @@ def table(runs: Mapping[tuple[Tree, int], Sequence[Run]]) -> str:
     head = "| lookups in | nodes | a second | times one node | range | goal | CPU of a node | for a lookup | CPU of the load |"
     lines = [head, "|---" * 9 + "|"]
     for (tree, size), case_runs in runs.items():
-        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), gains(runs, tree, size)
+        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), speedups(runs, tree, size)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if size > 1 else " | "
         cpu = f"{median.servers_cpu / size:.1%} | {median.servers_cpu / median.lookups * 1e6:.1f} µs | {median.load_cpu:.1%}"
         lines.append(
@@ -224,8 +224,8 @@ def table(runs: Mapping[tuple[Tree, int], Sequence[Run]]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.read_scaling", description=__doc__)
-    parser.add_argument("--quota", type=float, default=0.15, help="of a core, for each node")
-    parser.add_argument("--seconds", type=float, default=5, help="of each run")
+    parser.add_argument("--quota", type=float, default=0.15, help="fraction of a core for each node")
+    parser.add_argument("--seconds", type=float, default=5, help="duration of each run")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()

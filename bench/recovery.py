@@ -250,8 +250,9 @@ def _base_cost(side: _Side) -> float:
 
 
 def _turn(side: _Side, in_flight: int, seconds: float, byte_s: float | None) -> _Turn:
-    """Create files for `seconds`, and return the cost per create. `byte_s` comes from `_base_cost`, or is None
-    without backups.
+    """Create files for `seconds`, and return the cost per create.
+
+    `byte_s` comes from `_base_cost`, or is None without backups.
     """
     nodes, client, backups = side
     address, pids = nodes.address(), [nodes.pids()[LEADER]]
@@ -332,16 +333,18 @@ def main() -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument("--tenants", type=int, default=4, help="drill: each has a mount and a writer")
     parser.add_argument("--rate", type=float, default=10, help="drill: files a second of each writer")
-    parser.add_argument("--seconds", type=float, default=60, help="drill: of writes before each loss")
+    parser.add_argument("--seconds", type=float, default=60, help="drill: duration of the writes before each loss")
     parser.add_argument("--losses", type=int, default=3, help="drill: how often the cluster is lost")
     parser.add_argument(
         "--files", type=int, default=5_000_000, help=f"restore: each takes {_DISK_BYTES_PER_FILE} bytes of the disk"
     )
-    parser.add_argument("--log-share", type=float, default=0.8, help="restore: of the size at which a new base is due")
-    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=3, help="cost")
-    parser.add_argument("--first-files", type=int, default=100_000, help="cost: in the volume before the first turn")
+    parser.add_argument(
+        "--log-share", type=float, default=0.8, help="restore: log size, relative to the threshold for a new base"
+    )
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=3, help="cost: nodes in each cluster")
+    parser.add_argument("--first-files", type=int, default=100_000, help="cost: files in the volume before the first turn")
     parser.add_argument("--rounds", type=int, default=6, help="cost: in each, both clusters have one turn with backups")
-    parser.add_argument("--turn-seconds", type=float, default=9, help="cost: of each load in a turn")
+    parser.add_argument("--turn-seconds", type=float, default=9, help="cost: duration of each load in a turn")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")
     args = parser.parse_args()

@@ -23,9 +23,9 @@ import uvloop
 
 from bench import join
 from bench.processes import cpu_s
-from bench.programs import BenchError, answers, run, spawn, stop, wait_until
+from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
 from bench.recording import record
-from bench.worst.client import Ask, Session, ino_of
+from bench.worst.client import RequestSpec, Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -122,7 +122,7 @@ class Node:
         server = spawn([*keelfs, "server", f"--data={data}", "--session-ttl=1h"], self.log)
         stack.callback(stop, [server])
         self.pid = server.pid
-        wait_until(lambda: answers(parse_address(node.admin).port), "the server does not start", self.log)
+        wait_until(lambda: is_listening(parse_address(node.admin).port), "the server does not start", self.log)
         self._admin = stack.enter_context(closing(AdminClient(node.admin)))
         self._admin.finalize()
         self.session = Session(node.listen, None, volume=join.VOLUME)
@@ -139,13 +139,11 @@ class Node:
         return list(itertools.islice(self._names, count))
 
     def cpu_s(self) -> float:
-        """Force a checkpoint and return the server's CPU seconds, so that disk writes count toward the work that
-        caused them.
-        """
+        """Return the server's CPU seconds, after a checkpoint that charges pending disk writes to the work that caused them."""
         self._admin.checkpoint()
         return cpu_s([self.pid])
 
-    def send(self, asks: Iterable[Ask], width: int = WIDTHS[-1]) -> list[pb.Response]:
+    def send(self, asks: Iterable[RequestSpec], width: int = WIDTHS[-1]) -> list[pb.Response]:
         requests = list(asks)
         return [
             response
@@ -179,7 +177,7 @@ class Node:
             self._slices = iter(range(allocated.first_id, allocated.first_id + allocated.id_count))
         return number
 
-    def age(self, snapshots: int, files: int) -> list[bytes]:
+    def build_history(self, snapshots: int, files: int) -> list[bytes]:
         """Create files, and then snapshots of the top directory, changing a file and the directory after each snapshot.
 
         Return the path components from `.snapshots` to the files' directory in the oldest snapshot.
@@ -227,7 +225,7 @@ def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
 
 def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     before, without, aged = Node(stack, checkout=checked_out(stack, options.before)), Node(stack), Node(stack)
-    aged.age(options.snapshots, options.batch)
+    aged.build_history(options.snapshots, options.batch)
     # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
     elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
     variants = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
@@ -245,11 +243,11 @@ def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
 def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     node = Node(stack)
     oldest = node.chain[1]
-    for name in node.age(options.snapshots, options.batch):
+    for name in node.build_history(options.snapshots, options.batch):
         oldest = ino_of(node.session.do("lookup", parent=oldest, name=name))
 
-    def asks(directory: int) -> dict[str, list[Ask]]:
-        pages: list[Ask] = []
+    def asks(directory: int) -> dict[str, list[RequestSpec]]:
+        pages: list[RequestSpec] = []
         entries: list[pb.DirEntry] = []
         while len(entries) < options.batch:
             after = entries[-1].cookie if entries else 0
@@ -257,11 +255,11 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
             if not (page := node.send(pages[-1:])[0].entries):
                 raise BenchError(f"the listing has {len(entries)} of {options.batch} files")
             entries += page
-        lookups: list[Ask] = [("lookup", {"parent": directory, "name": entry.name}) for entry in entries]
-        opens: list[Ask] = [("open", {"ino": ino_of(response), "want_slices": True}) for response in node.send(lookups)]
+        lookups: list[RequestSpec] = [("lookup", {"parent": directory, "name": entry.name}) for entry in entries]
+        opens: list[RequestSpec] = [("open", {"ino": ino_of(response), "want_slices": True}) for response in node.send(lookups)]
         return {"lookup": lookups, f"readdir of {_PAGE} with attributes": pages, "open with slices": opens}
 
-    def once(requests: list[Ask]) -> float:
+    def once(requests: list[RequestSpec]) -> float:
         node.create(temporary := node.names(1))  # the server drops its recent reads at a checkpoint
         node.unlink(temporary)
         began_s = node.cpu_s()
@@ -303,7 +301,7 @@ PARTS: Final = {part.__name__: part for part in (creating, changing, reading, de
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.snapshots", description=__doc__)
     parser.add_argument("only", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
-    parser.add_argument("--files", type=int, default=5_000_000, help="of the large snapshot")
+    parser.add_argument("--files", type=int, default=5_000_000, help="files in the large snapshot")
     parser.add_argument("--snapshots", type=int, default=1000)
     parser.add_argument("--changes", type=int, default=20_000, help="files that only the deleted snapshot has")
     parser.add_argument("--batch", type=int, default=256, help="files in a round")

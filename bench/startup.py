@@ -51,7 +51,7 @@ _PYTHON: Final = (sys.executable, "-c", "pass")
 _HEAD: Final = "| command | CPU, ms | `python -c pass`, ms | ratio |\n|---|---|---|---|"
 
 
-def typed(line: str) -> tuple[list[str], dict[str, str]]:
+def shell_invocation(line: str) -> tuple[list[str], dict[str, str]]:
     """Return the arguments and the variables that bash gives `keelfs` for a line, which may end with TAB."""
     if not line.endswith(TAB):
         return line.split(), {}
@@ -83,7 +83,7 @@ def _round(directory: Path, user: int) -> dict[str, tuple[float, float]]:
     _cpu_s(["sh", "-c", FILL], directory, user)
     times_s = {}
     for line in (*LISTS, *COMMANDS):
-        words, variables = typed(line)
+        words, variables = shell_invocation(line)
         times_s[line] = _cpu_s([_KEELFS, *words], directory, user, **variables), _cpu_s(_PYTHON, directory, user)
     return times_s
 

@@ -20,7 +20,7 @@ from unittest import mock
 
 from bench.nodes import LEADER, ThreeNodes
 from bench.processes import with_descendants
-from bench.programs import BenchError, answers, run, spawn, stop, wait_until
+from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.supervisor import Supervisor
@@ -35,7 +35,7 @@ class Setup(NamedTuple):
     juicefs: str = ""  # the program, if JuiceFS is compared
     version: str = ""  # of that program
     s3: bool = False
-    checkout: Path = Path(__file__).resolve().parents[1]  # whose code KeelFS runs
+    checkout: Path = Path(__file__).resolve().parents[1]  # the KeelFS checkout to measure
     store: str = ""  # host:port of a running S3 server with the bucket `bench`; the environment has its keys
     objects: str = ""  # the directory of KeelFS's objects without S3, if it is not below `home`
 
@@ -90,7 +90,7 @@ class System(ABC):
         if self._setup.s3:
             os.environ.update(AWS_ACCESS_KEY_ID="bench", AWS_SECRET_ACCESS_KEY="bench", AWS_EC2_METADATA_DISABLED="true")
             (port,) = free_ports(1, 1)
-            self._spawn("s3", [sys.executable, "-m", "bench.s3_server", str(port)], lambda: answers(port))
+            self._spawn("s3", [sys.executable, "-m", "bench.s3_server", str(port)], lambda: is_listening(port))
             self._s3 = f"127.0.0.1:{port}"
         self._start()
 
@@ -234,6 +234,6 @@ class JuiceFS(System):
         (port,) = free_ports(1, 1)
         command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(self.home), "--save", ""]
         command += ["--appendonly", "yes", "--appendfsync", self._appendfsync]
-        self._pids.append(self._spawn("redis", command, lambda: answers(port)).pid)
+        self._pids.append(self._spawn("redis", command, lambda: is_listening(port)).pid)
         self.server_pids = [*self._pids]
         return port

@@ -1,1 +1,1 @@
-"""A steady churn with constant live data, under which mounts and servers must not grow. `__main__.py` runs it."""
+"""Checks that mounts and servers do not grow under steady churn with a constant amount of live data."""

@@ -24,11 +24,11 @@ PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), LARGE, 
 _BENCH: Final = Path(__file__).resolve().parents[1]
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("data", __doc__, PARTS)
     peers.add_juicefs(parser)
     add = parser.add_argument
-    add("--rounds", type=int, default=3, help="the median counts")
+    add("--rounds", type=int, default=3, help="number of rounds; the median is reported")
     add("--systems", choices=(KEELFS, f"{KEELFS},{JUICEFS}"), default=f"{KEELFS},{JUICEFS}", metavar="keelfs[,juicefs]")
     add("--buffer-mib", type=int, default=300, help="--buffer-size of both systems; 300 is their default")
     add("--gil", action="store_true", help="show where the mount holds the interpreter lock, with py-spy")
@@ -87,4 +87,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

@@ -122,8 +122,9 @@ class Experiment:
         raise BenchError(f"{system.name} does not keep the files in its disk cache; check the free space of --home")
 
     def _fill(self, meter: Meter, folder: Path) -> None:
-        """Reread the files until they are in the disk cache. Both systems skip caching while the disk is slower
-        than the store.
+        """Reread the files until they are in the disk cache.
+
+        Both systems skip caching while the disk is slower than the store.
         """
         for _ in range(_FILLS_MAX):
             if self._is_cached(meter.measure(*self._work("cold", folder))):
@@ -151,14 +152,15 @@ class Experiment:
         return [partial(_in_sequence, readers)] if case == "single" else readers, STREAMS * size
 
     def shards(self) -> None:
-        """Measure a data loader that reads several shards at a time. The disk cache is off, as it would hide
-        repeated fetches.
+        """Measure a data loader that reads several shards at a time.
+
+        The disk cache is off, as it would hide repeated fetches.
         """
         system, size = self.keelfs("--cache-size=0"), self._site.settings.size(_SHARD_MIB)
         names = [f"shard{index}" for index in range(max(SHARD_STREAMS))]
         with self._storage(system) as cache:
             writers = [partial(jobs.write_file, self._site.source / name, size) for name in names]
-            jobs.together([partial(_in_sequence, writers[index::STREAMS]) for index in range(STREAMS)])
+            jobs.run_in_parallel([partial(_in_sequence, writers[index::STREAMS]) for index in range(STREAMS)])
             for count in SHARD_STREAMS:
                 with self._mounted(system, cache) as (root, meter):
                     groups = [[root / name for name in names[start : start + count]] for start in range(0, len(names), count)]

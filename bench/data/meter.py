@@ -48,13 +48,11 @@ class Meter:
         self._idle_bytes = processes.memory_bytes(self.pid)[0]
 
     def measure(self, work: Sequence[jobs.Job], size: int) -> Sample:
-        """Run and measure jobs that transfer `size` bytes in total. CPU time includes the mount's background work
-        afterwards.
-        """
+        """Run and measure jobs that transfer `size` bytes in total. CPU time includes the mount's later background work."""
         run(["sync", "--file-system", str(self._home)])
         processes.reset_peak(self.pid)
         threads, lock_s, before = processes.threads_cpu_s(self._pids), self._lock_s(), self._counters()
-        spans = jobs.together(work)
+        spans = jobs.run_in_parallel(work)
         processes.await_idle(self._pids)
         cpu_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
         thread_cpu_s = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}

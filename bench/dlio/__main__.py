@@ -136,13 +136,13 @@ def table(rows: Sequence[str], conditions: str, earlier: str = "") -> str:
     return "\n".join([*by_title.values(), "", conditions])
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("dlio", __doc__, [*(training.name for training in TRAININGS), _LLAMA])
     peers.add_juicefs(parser)
     add = parser.add_argument
     python = f"{Path(__file__).resolve().parents[2]}/.venv-dlio/bin/python"
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
-    add("--python", type=os.path.abspath, default=python, help="of the environment that has DLIO; default: %(default)s")
+    add("--python", type=os.path.abspath, default=python, help="the interpreter that has DLIO; default: %(default)s")
     parser.set_defaults(mounts=1)
     options = parser.parse_args()
     if not os.path.exists(options.python):
@@ -165,4 +165,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

@@ -32,11 +32,11 @@ _SYSTEMS: Final = (KEELFS, JUICEFS, LOCAL)
 _BUFFER_MIB: Final = 300
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("io500", __doc__, [pattern.name for pattern in PATTERNS])
     peers.add_juicefs(parser)
     add = parser.add_argument
-    add("--rounds", type=int, default=3, help="the median counts")
+    add("--rounds", type=int, default=3, help="number of rounds; the median is reported")
     options = peers.parse_comparison(parser, _SYSTEMS)
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
@@ -115,4 +115,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

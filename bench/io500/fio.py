@@ -44,7 +44,7 @@ def prepared(jobs: Sequence[Job]) -> Iterator[Callable[[], None]]:
         command = ["env", "-C", str(home), "fio", "--output-format=json", "--output=report", "--alloc-size=131072"]
         options = [*_COMMON, "disk_util=0", "exec_prerun=echo >arrivals; read go <gate", "exec_postrun=echo >arrivals; true"]
         for rank, job in enumerate(jobs):
-            (home / str(rank)).symlink_to(_stand_ins(home / f"{rank}.local", job))
+            (home / str(rank)).symlink_to(_make_placeholders(home / f"{rank}.local", job))
             options += [f"name=rank{rank}", f"directory={rank}/", f"filename_format={job.stem}.$filenum"]
             options += [f"nrfiles={job.files}", f"filesize={job.file_bytes}", f"io_size={job.moved_bytes}", *job.options]
         fio = spawn([*command, *(f"--{option}" for option in options)], log)
@@ -71,7 +71,7 @@ def _fifo(stack: contextlib.ExitStack, path: Path) -> int:
     return fd
 
 
-def _stand_ins(directory: Path, job: Job) -> Path:
+def _make_placeholders(directory: Path, job: Job) -> Path:
     directory.mkdir()
     for number in range(job.files):
         with open(f"{directory}/{job.stem}.{number}", "wb", buffering=0) as file:

@@ -49,12 +49,12 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("job", __doc__, PHASES)
     peers.add_juicefs(parser)
     add = parser.add_argument
     add("--mounts", type=lambda text: [*map(_count, text.split(","))], help="default: 2,8,32 real, 16,64,256,1000 simulated")
-    add("--ranks", type=_count, help="of each mount; default: 2 real, 8 simulated")
+    add("--ranks", type=_count, help="ranks per mount; default: 2 real, 8 simulated")
     add("--steps", type=_count, help="checkpoints; default: 3 real, 1 simulated")
     add("--pause", type=float, default=1.0, help="seconds before the start and before each save; default: %(default)s")
     add("--limit", type=float, default=300.0, help="seconds for one phase; default: %(default)s")
@@ -161,4 +161,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

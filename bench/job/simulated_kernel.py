@@ -165,8 +165,9 @@ class SimulatedKernel:
         return ino, last
 
     async def _child(self, parent: int, name: bytes) -> int:
-        """Look up a name that must exist. Its first lookup waits for changes to the directory and for concurrent
-        lookups of it.
+        """Look up a name that must exist.
+
+        The first lookup of a name waits for changes to the directory, and for concurrent lookups of the same name.
         """
         if (parent, name) in self._known_names:
             ino = await self._lookup(parent, name)

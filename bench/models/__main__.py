@@ -27,7 +27,7 @@ PARTS: Final[dict[str, Callable[[Site], Iterator[figures.Figure]]]] = {
 }
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("models", __doc__, PARTS)
     peers.add_juicefs(parser)
     add = parser.add_argument
@@ -54,4 +54,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

@@ -112,7 +112,7 @@ def drop_pages(path: Path) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def together(jobs: Sequence[Job]) -> list[tuple[float, float]]:
+def run_in_parallel(jobs: Sequence[Job]) -> list[tuple[float, float]]:
     """Start all jobs simultaneously, one process each. Return each job's monotonic start and end time. Raises BenchError."""
     context = multiprocessing.get_context("fork")
     barrier = context.Barrier(len(jobs))

@@ -20,9 +20,7 @@ TABLES: Final = {
 
 
 def add(results: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FILE, document: Path | None = None) -> None:
-    """Replace the recorded figures of these parts, and rewrite the tables. `conditions` is a sentence that
-    describes the run.
-    """
+    """Replace the recorded figures of these parts, and rewrite the tables. `conditions` describes the run."""
     recorded = json.loads(file.read_text()) if file.exists() else {}
     recorded |= {
         part: {"conditions": conditions, "figures": list(map(asdict, part_figures))} for part, part_figures in results.items()

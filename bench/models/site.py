@@ -154,8 +154,9 @@ class Site:
     def mount_with(
         self, hosts: Sequence[str], command: Callable[[Path], Sequence[str]], cache: Path | None = None
     ) -> list[Path]:
-        """Run a mount command on each host. `command` takes a cache directory, and returns all arguments except the
-        mountpoint.
+        """Run a mount command on each host, and return the mountpoints.
+
+        `command` takes a cache directory, and returns all arguments except the mountpoint.
         """
         logs = {}
         for host in hosts:
@@ -186,7 +187,7 @@ class Site:
         """Run the jobs together, and print where the CPU time went. Dirty pages of earlier steps are written first."""
         run(["sync", "--file-system", str(self.home)])
         sent, before = self.link.sent_bytes(), self._cpu_s()
-        spans = jobs.together(work)
+        spans = jobs.run_in_parallel(work)
         usage = ", ".join(f"{role} {seconds - before[role]:.2f}" for role, seconds in self._cpu_s().items())
         timing = Timing(
             seconds=max(end for _, end in spans) - min(began for began, _ in spans),

@@ -142,7 +142,7 @@ async def _fill(url: VolumeUrl, access: ConnectionSecurity, files: int) -> None:
 
 
 def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
-    """The phases without faults."""
+    """Run the phases without faults."""
     crowd, count, directory = run.crowd, options.sessions, mount / CLAIM / os.fsdecode(DIRECTORY)
     crowd.ask("reconnects")  # wait until the child processes have signed their tokens
     with run.phase("attach"):
@@ -156,7 +156,7 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     run.goal(f"all mounts list {options.files:,} files", listing.wall_s, LISTING_S, " s")
     with run.phase("a new file there"):
         os.close(os.open(directory / "new", os.O_CREAT))
-    run.expect("mounts that have heard of the new file", crowd.ask("invalidations"), count)
+    run.expect("mounts that were notified of the new file", crowd.ask("invalidations"), count)
     run.expect("entries on the real mount", len(os.listdir(directory)), options.files + 1)
     run.expect("connections lost without a fault", crowd.ask("reconnects") - reconnects, 0)
 
@@ -241,9 +241,9 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.sessions", description=__doc__)
     parser.add_argument("--sessions", type=int, default=10_000)
-    parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
-    parser.add_argument("--learners", type=int, default=0, help=f"beside {VOTERS} voters")
-    parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
+    parser.add_argument("--files", type=int, default=10_000, help="files in the directory that all mounts list")
+    parser.add_argument("--learners", type=int, default=0, help=f"learners in addition to the {VOTERS} voters")
+    parser.add_argument("--idle", type=float, default=30.0, help="duration of the idle phase, in seconds")
     parser.add_argument("--ask-after", type=float, default=30.0, help="seconds from the leader's death until all mounts ask")
     parser.add_argument("--logs", type=Path, help="a directory for the logs of the nodes and the real mount")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")

@@ -16,8 +16,9 @@ _FLIGHTS: Final = 2
 
 
 def cpu_s(certs: Path, node: str) -> tuple[float, float]:
-    """Return the CPU seconds of one handshake for a client with a token, and for the node. `certs` is the certificate
-    directory.
+    """Return the CPU seconds of one handshake for a client with a token, and for the node.
+
+    `certs` is the certificate directory.
     """
     files = TlsFiles.of(certs, node)
     client, server = ClientTlsFiles(Path(files.ca)).context().current(), client_port_context(files)

@@ -35,8 +35,9 @@ def latency(count: int, seconds: float) -> Latency:
 
 @functools.lru_cache(maxsize=4096)
 def counters(load: int, age_s: int, is_slow: bool) -> bytes:
-    """Return an encoded MountReport with only counters. A `load` of 0 means idle, and `is_slow` simulates a slow
-    object store.
+    """Return an encoded MountReport with only counters.
+
+    A `load` of 0 means idle, and `is_slow` simulates a slow object store.
     """
     work = load * age_s or 1
     store_s = 0.8 if is_slow else 0.02

@@ -118,10 +118,10 @@ class Experiment:
                 yield Figure(label, "MB/s", rate(name, case, _URL), rate(name, baseline_case, method), method, goal)
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("urls", __doc__)
     add = parser.add_argument
-    add("--turns", type=int, default=3, help="the median counts")
+    add("--turns", type=int, default=3, help="number of rounds; the median is reported")
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
     options = parser.parse_args()
     if importlib.util.find_spec("s3fs") is None:
@@ -141,4 +141,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

@@ -15,7 +15,7 @@ from typing import Final
 from bench.programs import BenchError
 from bench.recording import record
 from bench.worst.inputs import VOLUME, Inputs
-from bench.worst.leader import Steps, leading
+from bench.worst.leader import Steps, running_leader
 from bench.worst.table import WITHOUT_ROW, WORST, names
 from keelfs.core import model
 
@@ -45,8 +45,8 @@ def measure(inputs: Inputs, only: Sequence[str] = (), *, snapshots: bool = False
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.worst", description=__doc__)
     parser.add_argument("only", nargs="*", help="rows, by one of their names; default: all")
-    parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="of the directory trees")
-    parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
+    parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="depth of the directory trees")
+    parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="hard links to one file; other counts scale with it")
     parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
     parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with (
             tempfile.TemporaryDirectory(dir="/var/tmp") as home,
-            leading(Path(home)) as leader,
+            running_leader(Path(home)) as leader,
             closing(Inputs(leader, options.depth, options.links)) as inputs,
         ):
             for title, (step_s, any_s) in measure(inputs, options.only, snapshots=options.snapshots):

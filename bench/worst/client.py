@@ -18,7 +18,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 #: A request: the name of its operation, and the operation's fields.
-Ask = tuple[str, dict[str, Any]]
+RequestSpec = tuple[str, dict[str, Any]]
 
 #: The calls of the admin port, by the names that they have in call_rules.py.
 CALLS: Final = {
@@ -48,7 +48,7 @@ class Session:
     def send(self, **frame: Any) -> None:
         self._socket.sendall(framed(pb.ClientFrame(**frame).SerializeToString()))
 
-    def frame(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
+    def frame(self, asks: Iterable[RequestSpec], *, acknowledge: bool = True) -> list[pb.Response]:
         """Send the requests in one frame, and return their answers in the same order."""
         acked = self.seq if acknowledge else 0
         first = self._id + 1
@@ -71,7 +71,7 @@ class Session:
         """Send one request and return its response. Raises BenchError if it fails with an errno other than `allowed`."""
         return _accepted(operation, self.attempt(operation, **fields), allowed)
 
-    def all(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
+    def all(self, asks: Iterable[RequestSpec], *, acknowledge: bool = True) -> list[pb.Response]:
         """Send the requests in full frames. Raises BenchError if one is refused."""
         asks, responses = list(asks), []
         for start in range(0, len(asks), wire.REQUESTS_MAX):

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from bench.programs import BenchError
-from bench.worst.client import Admin, Ask, Session, ino_of
+from bench.worst.client import Admin, RequestSpec, Session, ino_of
 from bench.worst.leader import Leader
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
@@ -30,7 +30,7 @@ TENANT: Final = "tenant"
 QUOTA: Final = {"bytes": 1 << 60, "inodes": 1 << 40}
 CRED: Final = {"groups": range(wire.GROUPS_MAX)}
 #: Chunk counts for files that only their size limits. More chunks would mean more steps, but not longer ones.
-SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
+FRAGMENTED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
 _PIECE: Final = 32  # directory levels in each piece of a chain
 _NEW: Final = b"new"
 _ID: Final = 2**32 - 1
@@ -166,7 +166,7 @@ class Inputs:
         self.tenant.do("rename", parent=self.top, name=_NEW, parent2=parent or self.bottom, name2=name or self.name())
         return ino
 
-    def attributed(self, parent: int = 0, name: bytes = b"") -> int:
+    def with_xattrs(self, parent: int = 0, name: bytes = b"") -> int:
         """Create a file with the maximum number and total size of extended attributes."""
         ino, value = self.file(self.top, _NEW), bytes(model.XATTRS_BYTES_MAX // model.XATTRS_MAX - 63)
         self.tenant.all(
@@ -174,10 +174,10 @@ class Inputs:
         )
         return self._put(ino, parent, name)
 
-    def shredded(self, parent: int = 0, name: bytes = b"", chunks: int = SHREDDED_CHUNKS) -> int:
+    def fragmented(self, parent: int = 0, name: bytes = b"", chunks: int = FRAGMENTED_CHUNKS) -> int:
         """Create a file whose chunks have the maximum numbers of extents and slices."""
         ino, per_slice = self.file(self.top, _NEW), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
-        numbers, asks = self.numbers(ops.SLICE_IDS, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
+        numbers, asks = self.numbers(ops.SLICE_IDS, chunks * model.CHUNK_SLICES_MAX), list[RequestSpec]()
         for chunk in range(chunks):
             slices = [
                 {
@@ -207,15 +207,15 @@ class Inputs:
         self.tenant.all(("commit_slices", {"ino": ino, "slices": slices[start : start + 64]}) for start in range(0, chunks, 64))
         return self._put(ino, parent, name)
 
-    def heavy(self, parent: int = 0) -> dict[bytes, int]:
+    def large_files(self, parent: int = 0) -> dict[bytes, int]:
         """Create one large file of each kind, and return their inodes by name."""
-        kinds: tuple[Callable[[int, bytes], int], ...] = (self.attributed, self.shredded, self.sparse)
+        kinds: tuple[Callable[[int, bytes], int], ...] = (self.with_xattrs, self.fragmented, self.sparse)
         return {(name := self.name()): make(parent, name) for make in kinds}
 
     @cached_property
-    def lasting(self) -> list[int]:
+    def shared_files(self) -> list[int]:
         """The inodes of one large file of each kind, shared by the requests that do not shrink them."""
-        return [*self.heavy().values(), self.linked]
+        return [*self.large_files().values(), self.linked]
 
     def locked(self, session: Session) -> int:
         """Create a file on which the session holds almost the maximum number of locks, each with a different owner."""

@@ -71,7 +71,7 @@ class Leader:
 
 
 @contextlib.contextmanager
-def leading(home: Path) -> Iterator[Leader]:
+def running_leader(home: Path) -> Iterator[Leader]:
     """Run a new, metered cluster of one node in `home`. Raises BenchError, ClientError."""
     plan = local_plan.make_cluster(home, 1)
     with contextlib.ExitStack() as founding:

@@ -60,11 +60,11 @@ def _once(name: str, fields: Callable[[Inputs], Fields] = lambda _: {}) -> Row:
     return row
 
 
-def _each(name: str, fields: Callable[[Inputs, int], Fields] = lambda _, ino: {"ino": ino}) -> Row:
+def _for_each_file(name: str, fields: Callable[[Inputs, int], Fields] = lambda _, ino: {"ino": ino}) -> Row:
     """Build a row that sends one request or admin call for each kind of large file."""
 
     def row(w: Inputs) -> Iterator[None]:
-        requests = [fields(w, ino) for ino in w.lasting]
+        requests = [fields(w, ino) for ino in w.shared_files]
         yield
         for arguments in requests:
             w.admin.call(name, **arguments) if name in CALLS else w.tenant.do(name, **arguments)
@@ -87,7 +87,7 @@ def _until_done(w: Inputs, name: str, **fields: Any) -> None:
 
 
 def _unlink(w: Inputs) -> Iterator[None]:
-    names = [*w.heavy(), w.name()]
+    names = [*w.large_files(), w.name()]
     w.tenant.do("link", ino=w.linked, parent=w.bottom, name=names[-1])
     yield
     for name in names:
@@ -102,7 +102,7 @@ def _rmdir(w: Inputs) -> Iterator[None]:
 
 def _rename(w: Inputs) -> Iterator[None]:
     source, target, directory_name = w.bottom, w.chains[1][-1], w.name()
-    names = [*w.heavy(), w.name()]
+    names = [*w.large_files(), w.name()]
     w.tenant.do("link", ino=w.linked, parent=source, name=names[-1])
     w.directory(source, directory_name)
     w.directory(target, directory_name)
@@ -143,7 +143,7 @@ def _resolve(w: Inputs) -> Fields:
 
 def _acquire_lease(w: Inputs) -> Iterator[None]:
     directories = [w.directory(w.top) for _ in range(2)]  # deep directories get no lease
-    heavy = w.heavy(directories[0])
+    heavy = w.large_files(directories[0])
     w.tenant.all(
         ("mknod", {"parent": directories[1], "name": long_name(number), "mode": 0o100644}) for number in range(w.links // 8)
     )
@@ -171,7 +171,7 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
 
         return fields
 
-    makers = [overwriting(w.shredded(), 4, size) for size in (1 << 15, model.CHUNK_BYTES)]
+    makers = [overwriting(w.fragmented(), 4, size) for size in (1 << 15, model.CHUNK_BYTES)]
     makers += [overwriting(ino, w.chunks, model.CHUNK_BYTES) for ino in (w.sparse(), w.linked)]
     yield
     for fields in makers:
@@ -216,7 +216,7 @@ def _run(w: Inputs) -> Iterator[None]:
 
 
 def _setattr(w: Inputs) -> Iterator[None]:
-    inodes = [*w.heavy().values(), w.linked]
+    inodes = [*w.large_files().values(), w.linked]
     yield
     for ino in inodes:
         w.tenant.do("setattr", ino=ino, valid=ops.SetAttrValid.UID, uid=1, cred=CRED)
@@ -225,7 +225,7 @@ def _setattr(w: Inputs) -> Iterator[None]:
 
 
 def _fallocate(w: Inputs) -> Iterator[None]:
-    inodes = [w.shredded(), w.shredded(chunks=1), w.sparse(), w.sparse(chunks=256), w.linked]
+    inodes = [w.fragmented(), w.fragmented(chunks=1), w.sparse(), w.sparse(chunks=256), w.linked]
     yield
     for ino in inodes:
         for mode in (_INSERT, _COLLAPSE):  # the shift of a large file is refused
@@ -235,7 +235,7 @@ def _fallocate(w: Inputs) -> Iterator[None]:
 
 
 def _copy_range(w: Inputs) -> Iterator[None]:
-    sources, targets = w.lasting[1:3], [w.shredded(), w.sparse(), w.linked]
+    sources, targets = w.shared_files[1:3], [w.fragmented(), w.sparse(), w.linked]
     yield
     for source in sources:
         for target in targets:
@@ -248,7 +248,7 @@ def _extents(w: Inputs, ino: int) -> list[model.Extent]:
 
 
 def _first_slice(w: Inputs) -> Fields:
-    return {"ino": w.lasting[1], "slice": _extents(w, w.lasting[1])[0].slice}
+    return {"ino": w.shared_files[1], "slice": _extents(w, w.shared_files[1])[0].slice}
 
 
 def _compact_chunk(w: Inputs) -> Iterator[None]:
@@ -257,7 +257,7 @@ def _compact_chunk(w: Inputs) -> Iterator[None]:
         places = {"pos": [extent.pos for extent in part], "len": [extent.length for extent in part]}
         return {"ino": ino, "slice": next(w.numbers(ops.SLICE_IDS, 1)), "digest": compact_chunk.digest(part), **places}
 
-    extents = _extents(w, ino := w.shredded(chunks=1))
+    extents = _extents(w, ino := w.fragmented(chunks=1))
     yield
     w.largest("compact_chunk", fields, wire.PLACES_MAX)
 
@@ -288,7 +288,7 @@ def _note_reads(w: Inputs) -> Fields:
 
 
 def _setxattr(w: Inputs) -> Iterator[None]:
-    attributed, linked = w.lasting[0], w.linked
+    attributed, linked = w.shared_files[0], w.linked
     yield
     w.tenant.do("setxattr", allowed=errno.ENOSPC, ino=attributed, name=b"user.more", value=b"")
     w.tenant.do("setxattr", ino=linked, name=acl.ACCESS, value=largest_acl(6), cred=CRED)
@@ -354,7 +354,7 @@ def _allocate_ids(w: Inputs) -> Iterator[None]:
 
 
 def _reap(w: Inputs) -> Iterator[None]:
-    names, holder = w.heavy(), w.session()
+    names, holder = w.large_files(), w.session()
     holder.all(("open", {"ino": ino}) for ino in names.values())
     w.admin.call("Admin.SetVolume", name=VOLUME, settings_json=json.dumps({"trash_days": 0}))
     w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in names)
@@ -364,7 +364,7 @@ def _reap(w: Inputs) -> Iterator[None]:
 
 
 def _clone(w: Inputs) -> Iterator[None]:
-    inodes = [*w.lasting, w.top]
+    inodes = [*w.shared_files, w.top]
     yield
     for ino in inodes[:-1]:
         w.tenant.do("clone", ino=ino, parent=w.chains[1][-1], name=w.name(), cred=CRED)
@@ -417,7 +417,7 @@ def _restore(w: Inputs) -> Iterator[None]:
 
 
 def _evict(w: Inputs) -> Iterator[None]:
-    w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in w.heavy())
+    w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in w.large_files())
     yield
     for budget in (1, 0):
         w.admin.call("Admin.SetQuota", account={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
@@ -472,8 +472,9 @@ def _back_up(w: Inputs) -> Iterator[None]:
 
 
 def _load(w: Inputs) -> Iterator[None]:
-    """Restore the backup as a new volume. The result is partial, as the slices have no objects. The next row runs
-    fsck on it.
+    """Restore the backup as a new volume, on which the next row runs fsck.
+
+    The result is partial, because the slices have no objects.
     """
     url = w.leader.url("restored")
     yield
@@ -497,10 +498,10 @@ def _rows(names: str, row: Row) -> dict[str, Row]:
 #: In the order in which they run. Names that share a row are measured together.
 WORST: Final[dict[str, Row]] = {
     "lookup": _once("lookup", lambda w: {"parent": w.bottom, "name": b"linked", "cred": CRED, "hold": True}),
-    **{name: _each(name) for name in ("getattr", "listxattr", "statfs")},
-    "access": _each("access", lambda _, ino: {"ino": ino, "mask": 4, "cred": CRED}),
-    "open": _each("open", lambda _, ino: {"ino": ino, "flags": 2, "want_slices": True, "cred": CRED}),
-    "read_slices": _each("read_slices", lambda _, ino: {"ino": ino, "chunks": 64, "owners": True}),
+    **{name: _for_each_file(name) for name in ("getattr", "listxattr", "statfs")},
+    "access": _for_each_file("access", lambda _, ino: {"ino": ino, "mask": 4, "cred": CRED}),
+    "open": _for_each_file("open", lambda _, ino: {"ino": ino, "flags": 2, "want_slices": True, "cred": CRED}),
+    "read_slices": _for_each_file("read_slices", lambda _, ino: {"ino": ino, "chunks": 64, "owners": True}),
     "read_digests": _once("read_digests", _first_slice),
     "check_blocks": _once("check_blocks", _first_slice),
     "getxattr": _once("getxattr", lambda w: {"ino": w.inheriting, "name": acl.ACCESS, "cred": CRED}),
@@ -509,13 +510,13 @@ WORST: Final[dict[str, Row]] = {
     ),
     "readdir": _readdir,
     "resolve": _once("resolve", _resolve),
-    "reserve_quota": _each("reserve_quota", lambda _, ino: {"ino": ino, "needed": 1, "wanted": 1 << 20}),
+    "reserve_quota": _for_each_file("reserve_quota", lambda _, ino: {"ino": ino, "needed": 1, "wanted": 1 << 20}),
     "create": _creating("create", mode=0o644),
     "mkdir": _creating("mkdir", mode=0o755),
     "mknod": _creating("mknod", mode=0o010644),
     "symlink": _creating("symlink", target=b"x" * model.SYMLINK_MAX),
     "tmpfile": _creating("tmpfile", mode=0o644),
-    "link": _each("link", lambda w, ino: {"ino": ino, "parent": w.chains[1][-1], "name": w.name(), "cred": CRED}),
+    "link": _for_each_file("link", lambda w, ino: {"ino": ino, "parent": w.chains[1][-1], "name": w.name(), "cred": CRED}),
     "unlink": _unlink,
     "rmdir": _rmdir,
     "rename": _rename,
@@ -536,7 +537,7 @@ WORST: Final[dict[str, Row]] = {
     "note_reads": _once("note_reads", _note_reads),
     "setxattr": _setxattr,
     "removexattr": _once("removexattr", _removexattr),
-    "set_flags": _each("set_flags", lambda _, ino: {"ino": ino, "flags": 0x40, "cred": CRED}),
+    "set_flags": _for_each_file("set_flags", lambda _, ino: {"ino": ino, "flags": 0x40, "cred": CRED}),
     **_rows("set_lock get_lock lock_wait cancel_lock", _locks),
     "allocate_ids": _allocate_ids,
     "OpenSession": _open_session,
@@ -549,7 +550,7 @@ WORST: Final[dict[str, Row]] = {
     "Admin.Restore": _restore,
     **{name: _in_volume(name) for name in ("Admin.ListTrash", "Admin.Dump", "Activity.Overview", "Activity.Mounts")},
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
-    "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
+    "Admin.InodeInfo": _for_each_file("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
     **_rows(
         "Admin.SetQuota SetQuota",
         _once("Admin.SetQuota", lambda w: {"account": {"volume": VOLUME, "number": w.bottom}, **QUOTA}),

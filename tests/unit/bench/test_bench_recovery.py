@@ -13,7 +13,7 @@ from bench.programs import BenchError
 
 def write(top: Path, **numbers: int) -> None:
     for name, number in numbers.items():
-        data, mode, attribute = drill.written("tenant", number)
+        data, mode, attribute = drill.expected_file("tenant", number)
         (top / name).write_bytes(data)
         os.setxattr(top / name, drill.NUMBER, attribute)
         (top / name).chmod(mode)

@@ -9,7 +9,7 @@ import pytest
 
 from bench.worst.__main__ import measure
 from bench.worst.inputs import Inputs
-from bench.worst.leader import leading
+from bench.worst.leader import running_leader
 from bench.worst.table import WITHOUT_ROW, WORST, names
 from keelfs.core import model
 from keelfs.core.lock import locks
@@ -22,7 +22,7 @@ def test_every_operation_and_admin_call_has_a_row_or_a_reason():
 @pytest.mark.full
 def test_a_small_trial_measures_every_row_and_checks_the_volume(tmp_path):
     with (
-        leading(tmp_path) as leader,
+        running_leader(tmp_path) as leader,
         # The inputs take their sizes from these limits. The server is another process, and keeps the real ones.
         mock.patch.multiple(model, EXTENTS_MAX=64, CHUNK_SLICES_MAX=16, XATTRS_MAX=16, XATTRS_BYTES_MAX=16 << 10),
         mock.patch.multiple(locks, HELD_MAX=32, WAITERS_MAX=16),

@@ -11,7 +11,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from bench.startup import COMMANDS, FILL, LISTS, TAB, typed
+from bench.startup import COMMANDS, FILL, LISTS, TAB, shell_invocation
 from keelfs.cli import command_table, completions
 from keelfs.cli.main import make_app
 from tests.command_reference import COMMANDS as LOADED
@@ -64,7 +64,7 @@ import contextlib, os, sys, typer
 before = set(sys.modules)
 from keelfs.cli.main import main
 
-for words, variables in {[typed(line) for line in ("", "mistyped", *GROUPS, *LISTS)]}:
+for words, variables in {[shell_invocation(line) for line in ("", "mistyped", *GROUPS, *LISTS)]}:
     sys.argv[:] = "keelfs", *words
     os.environ.clear()
     os.environ.update(variables)
@@ -123,7 +123,7 @@ def test_command_lists_show_the_same_help_as_the_real_commands() -> None:
 
 def test_a_command_is_loaded_when_the_command_line_names_it() -> None:
     for line, expected in ((f"quota get --us{TAB}", "--user"), ("-- file -- info", "Missing argument")):
-        words, variables = typed(line)
+        words, variables = shell_invocation(line)
         assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
 
 
