@@ -168,14 +168,14 @@ bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter l
 bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.models --record $(PEERS)
 
-bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.snapshots --record
+bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations
+	$(BIN)/python -m bench.snapshots
 
-bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/internals/measurements.md
-	$(LIBRARIES)/bin/python -m bench.urls --record
+bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs
+	$(LIBRARIES)/bin/python -m bench.urls
 
-bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.worst --record
+bench-worst: setup-dev ## the leader's longest step for the worst input of every operation
+	$(BIN)/python -m bench.worst
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
 	$(BIN)/python -m jepsen matrix short

@@ -59,6 +59,7 @@ nav:
       - faq.md
       - benchmarks.md
       - scale.md
+      - roadmap.md
   - Guides:
       - First steps:
           - guides/install.md
@@ -188,7 +189,6 @@ nav:
           - internals/groups.md
           - internals/invariants.md
           - internals/decisions/README.md
-          - PLAN.md
       - Formats:
           - internals/client-protocol.md
           - internals/peer-protocol.md

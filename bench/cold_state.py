@@ -1,7 +1,7 @@
 """`python -m bench.cold_state`: a state that is four times as large as its node's page cache. Needs root, for cgroups.
 
 One client looks up cached names, one at a time. Another process asks for random files meanwhile. Each load runs against a
-server with prefetching, and against one without. The goal: with it, cold lookups or a scan at most triple the idle p99.
+server with prefetching, and against one without.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 FILES_EACH: Final = 1000
-SLOWDOWN_MAX: Final = 3
 #: The server's own memory, which is added to the page cache's size to get the cgroup's limit.
 PROCESS_BYTES: Final = 96 << 20
 _CACHED_NAMES: Final = 200
@@ -241,8 +240,6 @@ def main() -> int:
     print(text)
     if args.record:
         record("cold-state", text)
-    idle, *loaded = [row.p99_ms for row in rows if row.prefetches and row.load in ("idle", "lookups", "a scan")]
-    print(f"\nWith prefetching, the p99 is up to {max(loaded):.2f} ms; the goal is at most {SLOWDOWN_MAX * idle:.2f} ms.")
     return 0
 
 

@@ -27,7 +27,6 @@ from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
 
-GOAL: Final = 6.5
 SESSIONS_EACH: Final = 2
 _FILES: Final = 100  # a session creates this many files at once, and then removes them
 _WARM_S: Final = 1.0
@@ -167,16 +166,15 @@ def speedups(runs: Mapping[Case, Sequence[Run]], case: Case) -> list[float]:
 
 
 def table(runs: Mapping[Case, Sequence[Run]]) -> str:
-    head = "| changes in | groups | a second | times one group | range | goal | CPU for a change | CPU of the load "
-    lines = [f"{head}| messages a second | a second when idle | for a change |", "|---" * 11 + "|"]
+    head = "| changes in | groups | a second | times one group | range | CPU for a change | CPU of the load "
+    lines = [f"{head}| messages a second | a second when idle | for a change |", "|---" * 10 + "|"]
     for case, case_runs in runs.items():
         median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), speedups(runs, case)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if case.groups > 1 else " | "
-        goal = GOAL if case.groups > 1 and not case.is_hot else ""
         cpu = f"{median.servers_cpu / median.changes * 1e6:.0f} µs | {median.load_cpu:.1%}"
         messages = f"{median.messages:.0f} | {median.idle_messages:.0f} | {median.messages / median.changes:.3f}"
         place = "one directory" if case.is_hot else "a directory for each session"
-        lines.append(f"| {place} | {case.groups} | {median.changes:,.0f} | {times} | {goal} | {cpu} | {messages} |")
+        lines.append(f"| {place} | {case.groups} | {median.changes:,.0f} | {times} | {cpu} | {messages} |")
     return "\n".join(lines)
 
 

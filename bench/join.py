@@ -25,7 +25,6 @@ from typing import Any, Final
 import uvloop
 
 from bench.programs import BenchError
-from bench.recording import record
 from keelfs.admin.node import joining, node_directory, state_comparison
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient, admin
@@ -48,8 +47,6 @@ from keelfs.raft.offline.founding import STATE_NAME
 VOLUME: Final = "big"
 VALUE_BYTES: Final = 8 << 10
 WRITERS: Final = 64
-#: The lowest acceptable ratio of the achieved rate to the target rate.
-RATE_MIN: Final = 0.95
 _IMAGE_LOG_MESSAGE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
@@ -206,8 +203,7 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
             raise BenchError(f"a write failed: {writer.exception()}")
         writer.cancel()
     await client.close()
-    is_met = row["equal"] and row["images"] == 1 and rate >= RATE_MIN * options.rate
-    return {"files": files, "log_mb_per_s": rate, "longest_write_s": load.longest_s, **row, "met": is_met}
+    return {"files": files, "log_mb_per_s": rate, "longest_write_s": load.longest_s, **row}
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -232,7 +228,6 @@ def table(row: dict[str, Any]) -> str:
         "longest write": f"{row['longest_write_s']:.1f} s",
         "compared in": f"{row['verify_seconds']:,.0f} s",
         "nodes are equal": "yes" if row["equal"] else "**no**",
-        "goals": "met" if row["met"] else "**missed**",
     }
     return "\n".join([f"| {' | '.join(cells)} |", "|---" * len(cells) + "|", f"| {' | '.join(cells.values())} |"])
 
@@ -245,7 +240,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--home", type=Path, default=Path(__file__).with_name("peers-state"), help="directory for the nodes' data"
     )
-    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
@@ -254,8 +248,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     print(table(row))
-    if options.record:
-        record("join", table(row))
     return 0 if row["equal"] and row["images"] == 1 else 1
 
 

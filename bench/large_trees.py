@@ -1,6 +1,6 @@
 """Measures operations on a large tree, and how they delay another client: `python -m bench.large_trees`. Mounting needs root.
 
-One server has a tree of empty files. A missed goal is reported, and does not change the exit code.
+One server has a tree of empty files.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final
 
 from bench import join, processes
-from bench.goals import Row, report
 from bench.latencies import percentiles
 from bench.programs import is_listening, run, spawn, stop, wait_until
+from bench.value_table import Row, report
 from bench.worst.client import Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.free_ports import free_port_pair
@@ -112,7 +112,7 @@ def restarting(site: Site) -> Iterator[Row]:
     for cause, number in (("crash", signal.SIGKILL), ("stop", signal.SIGTERM)):
         site.server.send_signal(number)
         site.server.wait()
-        yield Row(f"the server's start after a {cause}, s", _seconds(site.start), at_most=10)
+        yield Row(f"the server's start after a {cause}, s", _seconds(site.start))
 
 
 def dumping(site: Site) -> Iterator[Row]:
@@ -121,8 +121,8 @@ def dumping(site: Site) -> Iterator[Row]:
     before_bytes, before_s = processes.peak_bytes(pid), processes.cpu_s([pid])
     run([*_KEELFS, "volume", "dump", site.url, dump])
     run([*_KEELFS, "volume", "load", dump, f"{site.url}-loaded"])
-    yield Row("a dump and its load: the server's CPU time, s", processes.cpu_s([pid]) - before_s, at_most=240)
-    yield Row("the growth of its memory meanwhile, MiB", (processes.peak_bytes(pid) - before_bytes) / _MIB, at_most=512)
+    yield Row("a dump and its load: the server's CPU time, s", processes.cpu_s([pid]) - before_s)
+    yield Row("the growth of its memory meanwhile, MiB", (processes.peak_bytes(pid) - before_bytes) / _MIB)
 
 
 def removing(site: Site, files: int) -> Iterator[Row]:
@@ -135,10 +135,10 @@ def removing(site: Site, files: int) -> Iterator[Row]:
                     time.sleep(0.05)
 
     command = [*_KEELFS, "quota", "set", site.url, "--inodes", str(2 * files)]
-    yield Row("`keelfs quota set`, s", _seconds(lambda: run(command)), at_most=5)
+    yield Row("`keelfs quota set`, s", _seconds(lambda: run(command)))
     removal_s, waits_s = site.time_with_other_client(remove)
-    yield Row(f"the removal of {files:,} files, inodes a second", files / removal_s, at_least=20_000)
-    yield Row("another client's longest change meanwhile, ms", max(waits_s) * 1000, at_most=100)
+    yield Row(f"the removal of {files:,} files, inodes a second", files / removal_s)
+    yield Row("another client's longest change meanwhile, ms", max(waits_s) * 1000)
 
 
 def walking(site: Site) -> Iterator[Row]:
@@ -156,8 +156,8 @@ def walking(site: Site) -> Iterator[Row]:
             for path in directory.iterdir():
                 path.stat()
             sizes_mib.append(processes.memory_bytes(mount.pid)[1] / _MIB)
-    yield Row("the memory of a snapshot's mount during a stat of each file, MiB", max(sizes_mib), at_most=400)
-    yield Row("its growth in the second half, MiB", max(sizes_mib) - max(sizes_mib[: len(sizes_mib) // 2 + 1]), at_most=16)
+    yield Row("the memory of a snapshot's mount during a stat of each file, MiB", max(sizes_mib))
+    yield Row("its growth in the second half, MiB", max(sizes_mib) - max(sizes_mib[: len(sizes_mib) // 2 + 1]))
 
 
 def rows(files: int, cloned: int) -> Iterator[Row]:
@@ -174,7 +174,7 @@ def rows(files: int, cloned: int) -> Iterator[Row]:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.large_trees", description=__doc__)
-    parser.add_argument("--files", type=int, default=1_000_000, help="the goals are for the default")
+    parser.add_argument("--files", type=int, default=1_000_000, help="files in the tree")
     parser.add_argument("--cloned", type=int, default=100_000, help="files of the clone")
     options = parser.parse_args(argv)
     return report(rows(options.files, options.cloned))

@@ -23,7 +23,6 @@ from botocore.config import Config
 from bench import join
 from bench.processes import cpu_s, memory_bytes
 from bench.programs import BenchError, spawn, stop, wait_until
-from bench.recording import record
 from bench.snapshots import Node
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import ClientError
@@ -91,7 +90,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.listings", description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"at least {2 * PAGE} for each round")
     parser.add_argument("--rounds", type=int, default=15, help="number of distinct pages to list from the middle")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
@@ -104,9 +102,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     note = f"{options.keys:,} keys; the median of {options.rounds} pages from the middle; {os.cpu_count()} cores."
-    print(table := "\n".join([HEAD, first, middle, "", f"{note} The gateway then has {memory_mib} MiB."]))
-    if options.record:
-        record("listings", table)
+    print("\n".join([HEAD, first, middle, "", f"{note} The gateway then has {memory_mib} MiB."]))
     return 0
 
 

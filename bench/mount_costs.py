@@ -1,7 +1,4 @@
-"""What takeover records and nested quotas cost a mount: `python -m bench.mount_costs`. Needs root.
-
-A missed goal is reported, and does not change the exit code.
-"""
+"""What takeover records and nested quotas cost a mount: `python -m bench.mount_costs`. Needs root."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from bench import processes
-from bench.goals import Row, report
 from bench.programs import run
 from bench.snapshots import in_turns
 from bench.systems import KeelFS, Setup
+from bench.value_table import Row, report
 
 
 def _create(folder: Path, count: int) -> None:
@@ -79,7 +76,7 @@ def takeover(site: KeelFS, rounds: int, scale: float) -> Iterator[Row]:
 
     for name in _WORK:
         ratio = _ratio(rounds, partial(cpu_s, name), takeover_mount, site.mount)
-        yield Row(f"{name}: CPU time with takeover records, relative to a mount without them", ratio, at_most=4)
+        yield Row(f"{name}: CPU time with takeover records, relative to a mount without them", ratio)
     yield Row("the pause of a takeover, s", statistics.median(pause_s() for _ in range(rounds)))
 
 
@@ -98,11 +95,7 @@ def quotas(site: KeelFS, rounds: int) -> Iterator[Row]:
         folder.mkdir(parents=True)
     for path in ("a", "a/b", "a/b/c"):
         run([sys.executable, "-m", "keelfs", "quota", "set", site.url(f"limited/{path}"), "--bytes=1GiB", "--inodes=1M"])
-    yield Row(
-        "small files: time under three nested quotas, relative to no quota",
-        _ratio(rounds, churn_s, limited, unlimited),
-        at_most=1.15,
-    )
+    yield Row("small files: time under three nested quotas, relative to no quota", _ratio(rounds, churn_s, limited, unlimited))
 
 
 def rows(rounds: int, scale: float) -> Iterator[Row]:

@@ -21,17 +21,15 @@ from pathlib import Path
 from typing import Final
 
 from bench.programs import BenchError, run
-from bench.recording import record
 from bench.systems import KeelFS, Setup
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 
 RATE: Final = 10 << 20  # bytes a second
-BLOCK_S: Final = (4 << 20) / RATE
 ROUNDS: Final = 12
 HEAD: Final = (
-    "| bottleneck | the neighbour | alone, ms | beside it: median, ms | slowest, ms | goal, ms | the link, MiB/s | |\n"
-    "|---|---|---|---|---|---|---|---|"
+    "| bottleneck | the neighbour | alone, ms | beside it: median, ms | slowest, ms | the link, MiB/s |\n"
+    "|---|---|---|---|---|---|"
 )
 _USER, _NEIGHBOR = 4001, 4002
 _CLONE_NEWNET: Final = 0x40000000
@@ -117,10 +115,8 @@ def _row(site: Site, load: str, *, is_link: bool) -> str:
         rate = (_loopback_bytes() - before) / (time.monotonic() - began_s)
     if rate < RATE / 2:
         raise BenchError(f"the neighbour that {load} has not filled the link; use an idle machine")
-    goal_s = 3 * alone_s + BLOCK_S
-    cells = " | ".join(f"{seconds * 1e3:,.0f}" for seconds in (alone_s, statistics.median(times_s), max(times_s), goal_s))
-    verdict = "met" if max(times_s) <= goal_s else "missed"
-    return f"| {'a slow link' if is_link else 'a limit of the mount'} | {load} | {cells} | {rate / 2**20:.1f} | {verdict} |"
+    cells = " | ".join(f"{seconds * 1e3:,.0f}" for seconds in (alone_s, statistics.median(times_s), max(times_s)))
+    return f"| {'a slow link' if is_link else 'a limit of the mount'} | {load} | {cells} | {rate / 2**20:.1f} |"
 
 
 def _rows(home: Path) -> Iterator[str]:
@@ -145,8 +141,7 @@ def _rows(home: Path) -> Iterator[str]:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.neighbours", description=__doc__)
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
-    options = parser.parse_args(argv)
+    parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
         with tempfile.TemporaryDirectory(dir="/var/tmp") as home:
@@ -155,8 +150,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 2
     print(table)
-    if options.record:
-        record("neighbours", table)
     return 0
 
 

@@ -24,7 +24,9 @@ from keelfs.base.errors import ClientError
 ROOT: Final = Path(__file__).resolve().parents[1]
 
 
-def parser_for(name: str, description: str | None, parts: Collection[str] = ()) -> argparse.ArgumentParser:
+def parser_for(
+    name: str, description: str | None, parts: Collection[str] = (), *, can_record: bool = True
+) -> argparse.ArgumentParser:
     """Make the parser of `python -m bench.NAME`. The user may choose among `parts`."""
 
     def part(text: str) -> str:
@@ -44,7 +46,8 @@ def parser_for(name: str, description: str | None, parts: Collection[str] = ()) 
         default=Path(__file__).with_name("peers-state"),
         help="directory for caches, on the disk to measure",
     )
-    add("--record", action="store_true", help="write the figures into the documents")
+    if can_record:
+        add("--record", action="store_true", help="write the figures into the documents")
     return parser
 
 

@@ -1,7 +1,6 @@
 """`python -m bench.read_scaling`: lookups a second with 1, 3 and 6 nodes that have equal CPU quotas. Needs root, for cgroups.
 
 Each node serves the same number of sessions. The clusters take turns, so that a noisy machine disturbs them alike.
-A missed goal does not change the exit code.
 """
 
 from __future__ import annotations
@@ -51,10 +50,9 @@ _RENEW: Final = framed(pb.ClientFrame(renew=True).SerializeToString())
 class Tree(NamedTuple):
     name: str
     subdir: bytes
-    goal: int  # times as fast with six nodes as with one
 
 
-TREES: Final = (Tree("a snapshot", b".snapshots/s", 5), Tree("a live tree", b"", 4))
+TREES: Final = (Tree("a snapshot", b".snapshots/s"), Tree("a live tree", b""))
 
 
 class Run(NamedTuple):
@@ -210,15 +208,13 @@ def speedups(runs: Mapping[tuple[Tree, int], Sequence[Run]], tree: Tree, size: i
 
 
 def table(runs: Mapping[tuple[Tree, int], Sequence[Run]]) -> str:
-    head = "| lookups in | nodes | a second | times one node | range | goal | CPU of a node | for a lookup | CPU of the load |"
-    lines = [head, "|---" * 9 + "|"]
+    head = "| lookups in | nodes | a second | times one node | range | CPU of a node | for a lookup | CPU of the load |"
+    lines = [head, "|---" * 8 + "|"]
     for (tree, size), case_runs in runs.items():
         median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), speedups(runs, tree, size)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if size > 1 else " | "
         cpu = f"{median.servers_cpu / size:.1%} | {median.servers_cpu / median.lookups * 1e6:.1f} µs | {median.load_cpu:.1%}"
-        lines.append(
-            f"| {tree.name} | {size} | {median.lookups:,.0f} | {times} | {tree.goal if size == SIZES[-1] else ''} | {cpu} |"
-        )
+        lines.append(f"| {tree.name} | {size} | {median.lookups:,.0f} | {times} | {cpu} |")
     return "\n".join(lines)
 
 

@@ -23,8 +23,7 @@ import uvloop
 
 from bench import join
 from bench.processes import cpu_s
-from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
-from bench.recording import record
+from bench.programs import BenchError, is_listening, spawn, stop, wait_until
 from bench.worst.client import RequestSpec, Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin_client import AdminClient
@@ -37,8 +36,6 @@ from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
 
 HERE: Final = Path(__file__).resolve().parents[1]
-#: The last commit without snapshots.
-BEFORE: Final = "cb75d04e"
 DEPTH: Final = 8
 #: Requests in a frame. The server puts the changes of a frame into one entry.
 WIDTHS: Final = (1, 64)
@@ -49,7 +46,7 @@ _PAGE: Final = listing_pages.ENTRIES_MIN - 1
 _SLICE_BYTES: Final = 1 << 20
 _SWEPT: Final = "removed trees and expired trash were deleted"  # metaserver/background/sweeper.py
 _SWEEP_MAX_S: Final = 600.0
-HEAD: Final = "| what | µs | compared with, µs | ratio | goal |\n|---|---|---|---|---|"
+HEAD: Final = "| what | µs | compared with, µs | ratio | ratio of |\n|---|---|---|---|---|"
 
 T = TypeVar("T")
 
@@ -57,8 +54,7 @@ T = TypeVar("T")
 class Row(NamedTuple):
     """One comparison of two times.
 
-    `margin` is the ratio's uncertainty at about 95% confidence. `goal` is the highest acceptable ratio of times or, with
-    `of_speeds`, the lowest acceptable ratio of speeds. 0 means no goal.
+    `margin` is the ratio's uncertainty at about 95% confidence. With `of_speeds`, the ratio is inverted, so more is better.
     """
 
     what: str
@@ -66,25 +62,19 @@ class Row(NamedTuple):
     base_s: float
     ratio: float
     margin: float
-    goal: float
     of_speeds: bool = False
 
-    @property
-    def is_missed(self) -> bool:
-        return self.ratio < self.goal if self.of_speeds else self.ratio > self.goal
-
     def __str__(self) -> str:
-        mark, margin = "**" * self.is_missed, f" ± {self.margin:.2f}" * bool(self.margin)
+        margin = f" ± {self.margin:.2f}" * bool(self.margin)
         times = f"{self.own_s * 1e6:,.0f} | {self.base_s * 1e6:,.0f}"
-        goal = f"{'≥' if self.of_speeds else '≤'} {self.goal:g}" if self.goal else "-"
-        return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {goal} |"
+        return f"| {self.what} | {times} | {self.ratio:.2f}{margin} | {'speeds' if self.of_speeds else 'times'} |"
 
 
-def compared(title: str, own_s: Sequence[float], base_s: Sequence[float], goal: float, *, of_speeds: bool = False) -> Row:
+def compared(title: str, own_s: Sequence[float], base_s: Sequence[float], *, of_speeds: bool = False) -> Row:
     ratios = [base / own if of_speeds else own / base for own, base in zip(own_s, base_s, strict=True)]
     low, median, high = statistics.quantiles(ratios)
     margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot
-    return Row(title, statistics.median(own_s), statistics.median(base_s), median, margin, goal, of_speeds)
+    return Row(title, statistics.median(own_s), statistics.median(base_s), median, margin, of_speeds)
 
 
 def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
@@ -99,26 +89,18 @@ def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
     return [results[1:] for results in all_results]
 
 
-def checked_out(stack: ExitStack, commit: str) -> Path:
-    """Extract a commit into a temporary directory, which exists until `stack` is closed. Raises BenchError."""
-    checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-    run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", commit])
-    run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
-    return checkout
-
-
 class Node:
-    """A server with `files` files in its volume's root, and a session. It runs the code of `checkout` until `stack` ends.
+    """A server with `files` files in its volume's root, and a session. It runs until `stack` is closed.
     Methods raise BenchError, ClientError."""
 
-    def __init__(self, stack: ExitStack, files: int = _FEW_FILES, checkout: Path = HERE) -> None:
+    def __init__(self, stack: ExitStack, files: int = _FEW_FILES) -> None:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         node = join.new_node("n1")
         self.log, self.address, data = home / "log", node.listen, home / node.name
         data.mkdir()
         uvloop.run(join.write_state(data, files, f"file://{home}/objects"))
         node_directory.found(data, node)
-        keelfs = ["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "-m", "keelfs"]
+        keelfs = ["env", f"PYTHONPATH={HERE}", sys.executable, "-P", "-m", "keelfs"]
         server = spawn([*keelfs, "server", f"--data={data}", "--session-ttl=1h"], self.log)
         stack.callback(stop, [server])
         self.pid = server.pid
@@ -203,7 +185,7 @@ def creating(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
         return time.perf_counter() - began_s
 
     many, few = in_turns(10 * options.rounds, partial(once, Node(stack, options.files)), partial(once, Node(stack)))
-    yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few, 2)
+    yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few)
 
 
 def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
@@ -224,20 +206,19 @@ def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
 
 
 def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
-    before, without, aged = Node(stack, checkout=checked_out(stack, options.before)), Node(stack), Node(stack)
+    without, aged = Node(stack), Node(stack)
     aged.build_history(options.snapshots, options.batch)
     # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
     elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
-    variants = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
+    variants = ((without, 0), (aged, elsewhere), (aged, aged.chain[2]))
     for width in WIDTHS:
         files = options.batch if width > 1 else math.ceil(options.batch / 4)
-        old, none, young, saved = in_turns(
+        none, young, saved = in_turns(
             options.rounds, *[partial(_mix_s, node, files, width, directory) for node, directory in variants]
         )
         mix, count = f"the mix, {width} in an entry", f"{options.snapshots:,} snapshots against none"
-        yield compared(f"{mix}: no snapshots, against the code before them", none, old, 1.02)
-        yield compared(f"{mix}: {count}", young, none, 1.25)
-        yield compared(f"{mix}: {count}, every file saved", saved, none, 1.25)
+        yield compared(f"{mix}: {count}", young, none)
+        yield compared(f"{mix}: {count}, every file saved", saved, none)
 
 
 def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
@@ -268,7 +249,7 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
 
     for (title, old), live in zip(asks(oldest).items(), asks(node.chain[-1]).values(), strict=True):
         old_s, live_s = in_turns(options.rounds, partial(once, old), partial(once, live))
-        yield compared(f"{title}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s, 2)
+        yield compared(f"{title}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s)
 
 
 def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
@@ -292,7 +273,7 @@ def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
             raise BenchError(f"the snapshot was not removed within {_SWEEP_MAX_S:.0f} s")
         longest_s = max(longest_s, change_s())
     title = f"another client's longest change while a snapshot of {options.changes:,} removed files is deleted, against 50 ms"
-    yield Row(title, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0, 1)
+    yield Row(title, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0)
 
 
 PARTS: Final = {part.__name__: part for part in (creating, changing, reading, deleting)}
@@ -306,25 +287,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--changes", type=int, default=20_000, help="files that only the deleted snapshot has")
     parser.add_argument("--batch", type=int, default=256, help="files in a round")
     parser.add_argument("--rounds", type=int, default=15, help="at least 2")
-    parser.add_argument("--before", default=BEFORE, help="the commit to compare with")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     if unknown := {*options.only} - {*PARTS}:
         parser.error(f"there is no part {unknown.pop()}")
     configure_logs("warning", "console")
-    rows = []
     print(HEAD)
     try:
         for name in options.only or PARTS:
             with ExitStack() as stack:
                 for row in PARTS[name](stack, options):
-                    rows.append(row)
                     print(row, flush=True)
     except (BenchError, ClientError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    if options.record:
-        record("snapshots", "\n".join([HEAD, *map(str, rows), "", f"{options.rounds} rounds, {os.cpu_count()} cores."]))
     return 0
 
 

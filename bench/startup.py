@@ -18,9 +18,7 @@ from statistics import median
 from typing import Final
 
 from bench.programs import BenchError
-from bench.recording import record
 
-GOAL: Final = 15
 USER: Final = 4001
 #: In this order, they succeed in a directory that `FILL` has prepared.
 COMMANDS: Final = (
@@ -102,24 +100,20 @@ def measure(rounds: int) -> list[dict[str, tuple[float, float]]]:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.startup", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="runs of each command")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     try:
         rounds = measure(options.rounds)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    rows, ratios = [], []
+    rows = []
     for line in rounds[0]:
         pairs = [times_s[line] for times_s in rounds]
         command_s, python_s = map(median, zip(*pairs, strict=True))
-        ratios.append(median(command / python for command, python in pairs))
-        rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratios[-1]:.1f} |")
-    verdict = "met" if max(ratios) <= GOAL else "missed"
-    note = f"The medians of {options.rounds} rounds. The goal, a ratio of at most {GOAL}, is {verdict}."
-    print(table := "\n".join([_HEAD, *rows, "", note]))
-    if options.record:
-        record("startup", table)
+        ratio = median(command / python for command, python in pairs)
+        rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratio:.1f} |")
+    note = f"The medians of {options.rounds} rounds."
+    print("\n".join([_HEAD, *rows, "", note]))
     return 0
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
-from bench.nodes import LEADER, ThreeNodes
+from bench.nodes import ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
 from keelfs.admin.node import local_plan
@@ -190,14 +190,11 @@ class KeelFS(System):
 
 
 class KeelFS3(KeelFS):
-    leader_pid = 0
-
     def _start_servers(self) -> str:
         self.nodes = nodes = ThreeNodes(self.home)
         self._started.callback(nodes.stop)
         nodes.start()
         self._pids += nodes.pids().values()
-        self.leader_pid = nodes.pids()[LEADER]
         return nodes.address()
 
 

@@ -1,7 +1,4 @@
-"""`python -m bench.volumes`: commands, dashboard pages and metrics with 10,000 volumes, in one Raft group and in eight.
-
-The goal: creating a volume, listing them or a page takes less than a second.
-"""
+"""`python -m bench.volumes`: commands, dashboard pages and metrics with 10,000 volumes, in one Raft group and in eight."""
 
 from __future__ import annotations
 
@@ -22,17 +19,14 @@ from typing import Final
 from bench.nodes import RaftGroups, raft_groups
 from bench.processes import cpu_s
 from bench.questions import PAGE_PATHS, command_s, dashboard
-from bench.recording import record
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.client.volume_url import Address
 from keelfs.protos.referral import PORTS
 
-GOAL_S: Final = 1.0
 _THREADS: Final = 32
 _FIRST: Final = "v00000"
 _CREATE, _LIST, _PAGE = "`keelfs format`", "`keelfs volume list`", "the slowest page of the dashboard"
 _IDLE: Final = "CPU of the idle servers, in a second"
-_WITH_GOAL: Final = (_CREATE, _LIST, _PAGE)
 
 
 def fill(servers: RaftGroups, volumes: int) -> None:
@@ -82,10 +76,10 @@ def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -
 
 def table(by_groups: Mapping[int, Mapping[str, float]]) -> str:
     heads = [f"{groups} Raft group{'s' * (groups > 1)}" for groups in by_groups]
-    lines = [f"| | {' | '.join(heads)} | goal |", "|---" * (len(heads) + 2) + "|"]
+    lines = [f"| | {' | '.join(heads)} |", "|---" * (len(heads) + 1) + "|"]
     for name in next(iter(by_groups.values())):
         cells = " | ".join(f"{results[name]:.2f} s" for results in by_groups.values())
-        lines.append(f"| {name} | {cells} | {f'{GOAL_S:g} s' if name in _WITH_GOAL else ''} |")
+        lines.append(f"| {name} | {cells} |")
     return "\n".join(lines)
 
 
@@ -95,7 +89,6 @@ def main() -> int:
     parser.add_argument("--groups", type=int, nargs="+", default=[1, 8])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--idle", type=float, default=20, help="seconds for measuring the idle servers")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="keelfs-volumes-", dir="/var/tmp") as home:
         results = {
@@ -103,8 +96,6 @@ def main() -> int:
         }
     text = f"{args.volumes:,} volumes without backups, on one node with TLS. Medians of {args.rounds} runs.\n\n{table(results)}"
     print(text)
-    if args.record:
-        record("volumes", text)
     return 0
 
 

@@ -1,6 +1,6 @@
-"""`python -m bench.data [PART...]`: the data path of one mount on MinIO. Prints each figure beside its goal.
+"""`python -m bench.data [PART...]`: the data path of one mount on MinIO.
 
-Needs root. Exit code 0: everything was measured, whether or not the goals were reached. See docs/internals/measurements.md.
+Needs root. Exit code 0: everything was measured. See docs/internals/measurements.md.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bench.programs import interleaved
 from bench.recording import record
 from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
 
-PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), LARGE, "streams")
+PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_CASES), LARGE, "streams")
 _BENCH: Final = Path(__file__).resolve().parents[1]
 
 

@@ -1,4 +1,4 @@
-"""From samples to the tables: the figures beside their goals, and the projection for a large node."""
+"""Turns samples into two tables: the measured figures, and the projection for a large node."""
 
 from __future__ import annotations
 
@@ -17,24 +17,21 @@ CORES: Final = 64
 LINK_GBIT: Final = 100
 _TITLES: Final = {"write": "write", "cold": "cold read", "cached": "read from the disk cache"}
 _SUFFIXES: Final = {LOCKED: "", LARGE: " with READs of 4 MiB"}
-#: The title, the unit, the case, a function that extracts the value, and the goal for the ratio to JuiceFS.
-_COMPARED: Final[tuple[tuple[str, str, str, Callable[[Sample], float], float | None], ...]] = (
-    ("write", "MB/s", "write", attrgetter("mb_per_s"), 1.0),
-    ("write, CPU of the mount", "s/GB", "write", attrgetter("cpu"), 1.0),
-    ("cold read", "MB/s", "cold", attrgetter("mb_per_s"), 1.1),
-    ("cold read, CPU of the mount", "s/GB", "cold", attrgetter("cpu"), 0.8),
-    ("cold read, kept in the disk cache", "MB", "cold", attrgetter("kept_mb"), None),
-    ("cold read without a disk cache", "MB/s", "uncached", attrgetter("mb_per_s"), None),
-    ("cold read without a disk cache, CPU of the mount", "s/GB", "uncached", attrgetter("cpu"), None),
-    ("read from the disk cache", "MB/s", "cached", attrgetter("mb_per_s"), None),
-    ("read from the disk cache, CPU of the mount", "s/GB", "cached", attrgetter("cpu"), None),
-    ("read from the disk cache, one stream", "MB/s", "single", attrgetter("mb_per_s"), 1.0),
-    ("random reads of 4 KiB from the disk cache", "reads/s", "random", lambda sample: sample.mb_per_s * 1e6 / PAGE_BYTES, 1.0),
+#: The title, the unit, the case, and a function that extracts the value.
+_COMPARED: Final[tuple[tuple[str, str, str, Callable[[Sample], float]], ...]] = (
+    ("write", "MB/s", "write", attrgetter("mb_per_s")),
+    ("write, CPU of the mount", "s/GB", "write", attrgetter("cpu")),
+    ("cold read", "MB/s", "cold", attrgetter("mb_per_s")),
+    ("cold read, CPU of the mount", "s/GB", "cold", attrgetter("cpu")),
+    ("cold read, kept in the disk cache", "MB", "cold", attrgetter("kept_mb")),
+    ("cold read without a disk cache", "MB/s", "uncached", attrgetter("mb_per_s")),
+    ("cold read without a disk cache, CPU of the mount", "s/GB", "uncached", attrgetter("cpu")),
+    ("read from the disk cache", "MB/s", "cached", attrgetter("mb_per_s")),
+    ("read from the disk cache, CPU of the mount", "s/GB", "cached", attrgetter("cpu")),
+    ("read from the disk cache, one stream", "MB/s", "single", attrgetter("mb_per_s")),
+    ("random reads of 4 KiB from the disk cache", "reads/s", "random", lambda sample: sample.mb_per_s * 1e6 / PAGE_BYTES),
 )
-#: The most seconds per GB under the lock, and for the busiest thread.
-LOCK_GOALS: Final = {"write": 0.25, "cold": 0.15, "cached": 0.08}
-_THREAD_GOAL: Final = 0.08
-_FETCHED_GOAL: Final = 1.02
+LOCK_CASES: Final = tuple(_TITLES)
 
 
 def _median(samples: list[Sample], field: str) -> float:
@@ -43,31 +40,31 @@ def _median(samples: list[Sample], field: str) -> float:
 
 def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]:
     """Yield the figures for which there are samples. `juicefs` is the name and version of JuiceFS."""
-    for title, unit, case, value, goal in _COMPARED:
+    for title, unit, case, value in _COMPARED:
         ours, theirs = (
             statistics.median(map(value, runs)) if (runs := samples.get((system, case))) else None
             for system in (KEELFS, JUICEFS)
         )
         if ours is not None:
-            yield Figure(title, unit, ours, theirs, juicefs, None if theirs is None else goal)
+            yield Figure(title, unit, ours, theirs, juicefs)
     for system, suffix in _SUFFIXES.items():
-        for case, limit in LOCK_GOALS.items():
+        for case in LOCK_CASES:
             if runs := samples.get((system, case)):
-                yield Figure(f"{_TITLES[case]}{suffix}, under the interpreter lock", "s/GB", _median(runs, "lock"), goal=limit)
+                yield Figure(f"{_TITLES[case]}{suffix}, under the interpreter lock", "s/GB", _median(runs, "lock"))
     if runs := samples.get((KEELFS, "cached")):
-        yield Figure(f"{_TITLES['cached']}, the busiest thread", "s/GB", _median(runs, "busiest_thread"), goal=_THREAD_GOAL)
+        yield Figure(f"{_TITLES['cached']}, the busiest thread", "s/GB", _median(runs, "busiest_thread"))
         yield Figure(f"{_TITLES['cached']}, the event loop's thread", "s/GB", _median(runs, "main_thread"))
     if runs := samples.get((LARGE, "cached")):
         title = f"{_TITLES['cached']}{_SUFFIXES[LARGE]}, the busiest thread"
-        yield Figure(title, "s/GB", _median(runs, "busiest_thread"), goal=_THREAD_GOAL)
+        yield Figure(title, "s/GB", _median(runs, "busiest_thread"))
     for count in SHARD_STREAMS:
         for sample in samples.get((KEELFS, f"streams{count}"), ()):
-            yield Figure(f"the store sent, for {count} streams", "MB", sample.store_mb, sample.moved_mb, "read", _FETCHED_GOAL)
+            yield Figure(f"the store sent, for {count} streams", "MB", sample.store_mb, sample.moved_mb, "read")
     keelfs_samples = {key: runs for key, runs in samples.items() if key[0] in (KEELFS, LOCKED)}
     peaks = [(sample.memory_mib, case) for (_, case), runs in keelfs_samples.items() for sample in runs]
     if peaks:
         peak_mib, case = max(peaks)
-        yield Figure(f"the mount's peak memory above its idle size (`{case}`)", "MiB", peak_mib, buffer_mib, "its buffer", 1)
+        yield Figure(f"the mount's peak memory above its idle size (`{case}`)", "MiB", peak_mib, buffer_mib, "its buffer")
 
 
 def projection(samples: Samples) -> str:

@@ -19,8 +19,6 @@ _RECORDS_MIB: Final = 512
 _READS: Final = 100  # per reader
 #: A mount fetches at least this much. No two random reads share such a segment, so none is served from memory.
 _SEGMENT_BYTES: Final = 64 << 10
-#: "Each byte once", with room for the headers of objects, HTTP and TCP.
-_ONCE: Final = 1.02
 
 
 def members(site: Site) -> list[Path]:
@@ -46,8 +44,8 @@ def bandwidth(site: Site) -> Iterator[Figure]:
     alone, shared = timings
     total = size * len(site.hosts)
     title = f"{len(site.hosts)} mounts read {size >> 20} MiB each, all caches empty"
-    yield Figure(title, "MB/s", mb_per_s(total, shared.seconds), mb_per_s(total, alone.seconds), ALONE, 2.8)
-    yield Figure("the store sent, with the group", "MB", shared.store_bytes / 1e6, size / 1e6, "the model", _ONCE)
+    yield Figure(title, "MB/s", mb_per_s(total, shared.seconds), mb_per_s(total, alone.seconds), ALONE)
+    yield Figure("the store sent, with the group", "MB", shared.store_bytes / 1e6, size / 1e6, "the model")
     yield Figure(f"the store sent, {ALONE}", "MB", alone.store_bytes / 1e6, size / 1e6, "the model")
 
 
@@ -70,7 +68,7 @@ def random_reads(site: Site) -> Iterator[Figure]:
         mounts = members(site)
         _warm_group(site, mounts[0], name)
         shared = latencies_ms("warm group", mounts)
-    yield Figure("a random read of 4 KiB from a warm group, one reader", "ms", shared[0], alone[0], ALONE, 97)
+    yield Figure("a random read of 4 KiB from a warm group, one reader", "ms", shared[0], alone[0], ALONE)
     yield Figure(f"the same, {count} readers at once", "ms", shared[1], alone[1], ALONE)
 
 
@@ -96,8 +94,7 @@ def load(site: Site) -> Iterator[Figure]:
         _warm_group(site, mounts[0], name)
         shared_s = load_s("warm group", mounts, full_mbit / count)
     title = f"{count} mounts load {size >> 20} MiB each by mmap from a warm group"
-    yield Figure(title, "s", shared_s, alone_s, f"from the store at {full_mbit / count:g} Mbit/s", 400 / 15)
-    yield Figure("the same, scaled to a large model", "s", 400 * shared_s / alone_s, 400, "from the store")
+    yield Figure(title, "s", shared_s, alone_s, f"from the store at {full_mbit / count:g} Mbit/s")
     least_s = count * size * 8 / (full_mbit * 1e6)
     yield Figure("the same, against the full link", "s", shared_s, least_s, f"computed for {full_mbit:g} Mbit/s")
 
@@ -110,4 +107,4 @@ def handover(site: Site) -> Iterator[Figure]:
         "read", [partial(jobs.read_model, mounts[index - 1] / f"handed{index}", size) for index in range(len(mounts))]
     )
     title = "the store sent, when other members read a new checkpoint"
-    yield Figure(title, "MB", read.store_bytes / 1e6, size * len(mounts) / 1e6, "the checkpoint", _ONCE - 1)
+    yield Figure(title, "MB", read.store_bytes / 1e6, size * len(mounts) / 1e6, "the checkpoint")

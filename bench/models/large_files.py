@@ -53,7 +53,7 @@ def warm(site: Site) -> Iterator[Figure]:
     site.keelfs(STORE, "warmup", mount / name)
     for method, read in _readers().items():
         rates = _warm_rates(site, read, size, {"keelfs": mount / name, "local": local})
-        yield Figure(f"warm {method}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file", 0.9)
+        yield Figure(f"warm {method}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file")
     local.unlink()
 
 
@@ -65,7 +65,7 @@ def cold(site: Site) -> Iterator[Figure]:
         with site.scope():
             (mount,) = site.mount([host])
             timing = site.timed(method, [partial(read, mount / name, size)])
-        yield Figure(f"cold {method}, {size >> 20} MiB", "MB/s", mb_per_s(size, timing.seconds), link, _LINK, 0.9)
+        yield Figure(f"cold {method}, {size >> 20} MiB", "MB/s", mb_per_s(size, timing.seconds), link, _LINK)
 
 
 def checkpoint(site: Site) -> Iterator[Figure]:
@@ -74,7 +74,7 @@ def checkpoint(site: Site) -> Iterator[Figure]:
     (mount,) = site.mount([host])
     timing = site.timed("write", [partial(jobs.write_model, mount / f"shard{index}", size) for index in range(_WRITERS)])
     title = f"{_WRITERS} processes write {size >> 20} MiB each, with fsync"
-    yield Figure(title, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK, 0.9)
+    yield Figure(title, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK)
 
 
 def encrypted(site: Site) -> Iterator[Figure]:
@@ -104,7 +104,7 @@ def encrypted(site: Site) -> Iterator[Figure]:
         for step in steps:
             encrypted_rate, plain_rate = (mb_per_s(size, statistics.median(times_s[step, volume])) for volume in volumes)
             title = f"encrypted {step}, {size >> 20} MiB{'' if step == _CACHED else f', {route}'}"
-            yield Figure(title, "MB/s", encrypted_rate, plain_rate, "plain", 0.8)
+            yield Figure(title, "MB/s", encrypted_rate, plain_rate, "plain")
 
 
 def _read_again(path: Path, size: int) -> None:

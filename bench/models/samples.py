@@ -27,7 +27,7 @@ _PROCESSES: Final = 8
 #: JuiceFS fetches each file separately, so its cold rate is steady. All files would take three minutes.
 _JUICEFS_COLD_FILES: Final = 5000
 _FILLERS: Final = 48
-_EPOCHS: Final = {"cold": 5, "second epoch": 3}  # and their goals
+_EPOCHS: Final = ("cold", "second epoch")
 
 
 def _sample(root: Path, number: int) -> tuple[str, bytes]:
@@ -87,7 +87,5 @@ def measure(site: Site) -> Iterator[Figure]:
         return
     system, mount = start_juicefs(site)
     juicefs_rates = _epochs(site, system, mount, count, min(count, _JUICEFS_COLD_FILES))
-    for (epoch, goal), keelfs_rate, juicefs_rate in zip(_EPOCHS.items(), rates, juicefs_rates, strict=True):
-        yield Figure(
-            f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", keelfs_rate, juicefs_rate, system, goal
-        )
+    for epoch, keelfs_rate, juicefs_rate in zip(_EPOCHS, rates, juicefs_rates, strict=True):
+        yield Figure(f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", keelfs_rate, juicefs_rate, system)

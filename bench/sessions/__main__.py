@@ -1,7 +1,7 @@
 """Ten thousand mounts in a cluster with default settings: they attach, idle, list one directory, and lose two nodes.
 
 All simulated mounts have tokens of one identity. A real mount of another identity works beside them. Needs root. The exit code
-is 1 if a check of correctness fails. A missed goal is only reported.
+is 1 if a check of correctness fails.
 """
 
 from __future__ import annotations
@@ -41,10 +41,6 @@ from keelfs.tls.certificates import make_client
 
 VOLUME, CLASS, CLAIM = "jobs", "storage-class", "claim"
 VOTERS: Final = 5  # two nodes are killed
-IDLE_SHARE: Final = 0.05
-LISTING_S: Final = 60.0
-PAUSE_S: Final = 3.0
-MOVE_S: Final = 15.0
 _PHASES: Final = (
     "| phase | wall time | CPU of the leader | of the other nodes | of the mounts | longest call on the real mount |"
 )
@@ -90,15 +86,14 @@ class Phase:
 
 
 class Run:
-    """Measures phases, and collects the rows of both tables and the goals that were missed."""
+    """Measures phases, and collects the rows of both tables and the failed checks."""
 
     def __init__(self, nodes: ClusterNodes, crowd: Crowd, worker: Worker) -> None:
         self.nodes, self.crowd, self.worker = nodes, crowd, worker
         self.pids = nodes.pids()
-        self.missed: list[str] = []
         self.failures: list[str] = []
         self._lost = 0
-        self.goals = ["| what | measured | goal |", "|---|---|---|"]
+        self.results = ["| what | measured |", "|---|---|"]
         self.phases = [_PHASES, "|---" * 6 + "|"]
         print(_PHASES)
 
@@ -122,10 +117,8 @@ class Run:
         lost_before, self._lost = self._lost, self.crowd.ask("expired")
         self.expect(f"sessions lost in the phase '{name}'", self._lost - lost_before, 0)
 
-    def goal(self, title: str, actual: float, limit: float, unit: str) -> None:
-        self.goals.append(f"| {title} | {actual:.1f}{unit} | at most {limit:g}{unit}{', **missed**' * (actual > limit)} |")
-        if actual > limit:
-            self.missed.append(title)
+    def report(self, title: str, value: str) -> None:
+        self.results.append(f"| {title} | {value} |")
 
     def expect(self, title: str, actual: int, expected: int) -> None:
         if actual != expected:
@@ -150,10 +143,10 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     reconnects = crowd.ask("reconnects")
     with run.phase("idle") as idle, run.worker.turn:
         time.sleep(options.idle)
-    run.goal("share of the leader's core while all mounts are idle", 100 * idle.leader_s / idle.wall_s, 100 * IDLE_SHARE, "%")
+    run.report("share of the leader's core while all mounts are idle", f"{idle.leader_s / idle.wall_s:.1%}")
     with run.phase("listing") as listing:
         run.expect("entries", crowd.ask("listing"), count * options.files)
-    run.goal(f"all mounts list {options.files:,} files", listing.wall_s, LISTING_S, " s")
+    run.report(f"all mounts list {options.files:,} files", f"{listing.wall_s:.1f} s")
     with run.phase("a new file there"):
         os.close(os.open(directory / "new", os.O_CREAT))
     run.expect("mounts that were notified of the new file", crowd.ask("invalidations"), count)
@@ -165,14 +158,14 @@ def _time_admin_tools(run: Run) -> None:
     """Time an administrator's commands and pages. The phase shows how long they hold up the real mount."""
     plan, crowd = run.nodes.plan, run.crowd
     proxied = crowd.ask("choose") - crowd.ask("choose", run.nodes.address())
-    run.goals.append(f"| mounts at proxies | {proxied:,} | |")
+    run.report("mounts at proxies", f"{proxied:,}")
     with run.phase("commands and pages"):
         for command in ("status", "top --once"):
-            run.goals.append(f"| `keelfs {command}` | {command_s(plan, *command.split(), plan.authority):.1f} s | |")
+            run.report(f"`keelfs {command}`", f"{command_s(plan, *command.split(), plan.authority):.1f} s")
         try:
             with dashboard(plan, VOLUME) as page_s:
                 seconds, path = max((page_s(path), path) for path in PAGE_PATHS)
-            run.goals.append(f"| the slowest page of the dashboard, `{path}` | {seconds:.1f} s | |")
+            run.report(f"the slowest page of the dashboard, `{path}`", f"{seconds:.1f} s")
         except BenchError as error:  # the later phases are still worth measuring
             run.failures.append(str(error))
 
@@ -186,15 +179,15 @@ def _kill_nodes(run: Run, mount: Path, ask_after_s: float) -> None:
     with run.phase("a follower is killed") as move:
         os.kill(run.pids[victim], signal.SIGKILL)
         crowd.ask("request")
-    run.goal(f"a follower is killed: its {moved:,} mounts are served again after", move.wall_s, MOVE_S, " s")
+    run.report(f"a follower is killed: its {moved:,} mounts are served again after", f"{move.wall_s:.1f} s")
     client_s, server_s = handshake.cpu_s(run.nodes.plan.certs, victim)
-    run.goals.append(f"| of these, had a standby connection | {standbys:,} | |")
-    run.goals.append(f"| CPU time of a TLS handshake: mount, node | {client_s * 1000:.1f} ms, {server_s * 1000:.1f} ms | |")
+    run.report("of these, had a standby connection", f"{standbys:,}")
+    run.report("CPU time of a TLS handshake: mount, node", f"{client_s * 1000:.1f} ms, {server_s * 1000:.1f} ms")
     time.sleep(2 * LEASE_S)
     with run.phase("the leader is killed") as failover:
         os.kill(run.pids[LEADER], signal.SIGKILL)
         time.sleep(ask_after_s)
-    run.goal("the leader is killed: the real mount pauses for", failover.pause_s, PAUSE_S, " s")
+    run.report("the leader is killed: the real mount pauses for", f"{failover.pause_s:.1f} s")
     crowd.ask("choose")
     with run.phase("all mounts need the new leader"):
         crowd.ask("request")
@@ -256,11 +249,10 @@ def main() -> int:
         return 1
     nodes = f"{VOTERS} voters, {options.learners or 'no'} learners"
     setup = f"{options.sessions:,} mounts, {nodes}, {os.cpu_count()} cores for all, {ssl.OPENSSL_VERSION}."
-    verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met."
-    verdict += f" Failed: {'; '.join(run.failures)}." if run.failures else " No mount has lost anything."
-    print("", *run.goals, "", setup, verdict, sep="\n")
+    verdict = f"Failed: {'; '.join(run.failures)}." if run.failures else "No mount has lost anything."
+    print("", *run.results, "", setup, verdict, sep="\n")
     if options.record:
-        record("sessions", "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
+        record("sessions", "\n".join([*run.results, "", *run.phases, "", f"{setup} {verdict}"]))
     return int(bool(run.failures))
 
 

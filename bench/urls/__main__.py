@@ -1,6 +1,6 @@
 """`python -m bench.urls`: a Parquet data set and a safetensors file by URL, through a mount, and with s3fs.
 
-Needs root and s3fs: `make bench-urls`. Exit code 0: everything was measured, whether or not the goals were reached.
+Needs root and s3fs: `make bench-urls`. Exit code 0: everything was measured.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from bench.models.figures import Figure, mb_per_s, table
 from bench.models.link import STORE
 from bench.models.site import VOLUME, Settings, Site, running
 from bench.programs import BenchError, run
-from bench.recording import record
 from bench.urls import readers
 
 _MIB: Final = 192  # of the data set, and of the model
@@ -35,10 +34,10 @@ _PROGRAMS: Final = {_DATA_SET: ("Parquet", readers.read_data_set), _MODEL: ("saf
 _BUCKET: Final = "plain"
 _URL, _MOUNT, _PAGES, _S3FS = "by URL", "a mount", "a mount's pages in the kernel", "s3fs"
 _FAR, _NEAR, _WARM = "cold, over the link", "cold, without the link", "warm"
-#: The figures of each program: the case, the baseline, the baseline's case and the goal. s3fs has no cache.
+#: The figures of each program: the case, the baseline, and the baseline's case. s3fs has no cache.
 _COMPARED: Final = (
-    *((_FAR, _MOUNT, _FAR, 0.9), (_FAR, _S3FS, _FAR, 1.0), (_NEAR, _MOUNT, _NEAR, 0.9), (_NEAR, _S3FS, _NEAR, 1.0)),
-    *((_WARM, _MOUNT, _WARM, 0.9), (_WARM, _PAGES, _WARM, 0.9), (_WARM, _S3FS, _FAR, 1.0)),
+    *((_FAR, _MOUNT, _FAR), (_FAR, _S3FS, _FAR), (_NEAR, _MOUNT, _NEAR), (_NEAR, _S3FS, _NEAR)),
+    *((_WARM, _MOUNT, _WARM), (_WARM, _PAGES, _WARM), (_WARM, _S3FS, _FAR)),
 )
 
 
@@ -113,13 +112,13 @@ class Experiment:
             )
 
         for name, (title, _) in _PROGRAMS.items():
-            for case, method, baseline_case, goal in _COMPARED:
+            for case, method, baseline_case in _COMPARED:
                 label = f"{title}, {self._sizes[name] >> 20} MiB, {case}"
-                yield Figure(label, "MB/s", rate(name, case, _URL), rate(name, baseline_case, method), method, goal)
+                yield Figure(label, "MB/s", rate(name, case, _URL), rate(name, baseline_case, method), method)
 
 
 def parse_options() -> argparse.Namespace:
-    parser = peers.parser_for("urls", __doc__)
+    parser = peers.parser_for("urls", __doc__, can_record=False)
     add = parser.add_argument
     add("--turns", type=int, default=3, help="number of rounds; the median is reported")
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
@@ -136,8 +135,6 @@ def compare(options: argparse.Namespace) -> None:
             experiment.turn(case)
     text = f"{table(experiment.figures())}\n\n{conditions}; medians of {options.turns} turns."
     print(text)
-    if options.record:
-        record("urls", text)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from bench.programs import BenchError
-from bench.recording import record
 from bench.worst.inputs import VOLUME, Inputs
 from bench.worst.leader import Steps, running_leader
 from bench.worst.table import WITHOUT_ROW, WORST, names
@@ -48,10 +47,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="depth of the directory trees")
     parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="hard links to one file; other counts scale with it")
     parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
-    lines = ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"]
-    print(*lines, sep="\n")
+    print("| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |\n|---|---|---|---|")
     try:
         with (
             tempfile.TemporaryDirectory(dir="/var/tmp") as home,
@@ -60,8 +57,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         ):
             for title, (step_s, any_s) in measure(inputs, options.only, snapshots=options.snapshots):
                 mark = "**" * (step_s > STEP_MAX_S)
-                lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |")
-                print(lines[-1], flush=True)
+                print(
+                    f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |", flush=True
+                )
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
@@ -69,8 +67,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     notes = [f"{conditions} Without a row of their own:"]
     notes += [f"- {', '.join(f'`{name}`' for name in row_names)}: {reason}." for reason, row_names in WITHOUT_ROW.items()]
     print("", *notes, sep="\n")
-    if options.record:
-        record("worst", "\n".join([*lines, "", f"{conditions} `bench/worst/table.py` says why the others need no row."]))
     return 0
 
 

@@ -63,7 +63,7 @@ def test_help_starts_with_what_a_new_user_needs() -> None:
 def test_documents_and_messages_name_only_commands_that_exist() -> None:
     """Covers code spans, quoted commands, advice in messages, and shell examples."""
     pattern = r"(^|^\$ |[`']|with: )keelfs [a-z][a-z0-9 -]*"
-    places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging", ":!docs/PLAN.md")
+    places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging")
     texts = [line.split(":", 2)[2] for line in lines_with(pattern, *places)]
     lines = {match[0].partition("keelfs ")[2] for text in texts for match in re.finditer(pattern, text)}
     assert len(lines) > 100

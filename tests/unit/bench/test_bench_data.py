@@ -57,10 +57,10 @@ def test_the_table_compares_medians_and_shows_the_highest_memory_peak():
         ("juicefs", "cold"): [replace(SAMPLE, memory_mib=900, kept_mb=4)],
     }
     assert table(tables.figures(samples, "J", 300)).splitlines()[2:] == [
-        "| cold read | 600 MB/s | 500 MB/s, J | 1.2 | ≥ 1.1 | yes |",
-        "| cold read, CPU of the mount | 2 s/GB | 2 s/GB, J | 1 | ≤ 0.8 | **no** |",
-        "| cold read, kept in the disk cache | 8 MB | 4 MB, J | 2 |  |  |",
-        "| the mount's peak memory above its idle size (`cold`) | 310 MiB | 300 MiB, its buffer | 1.03 | ≤ 1 | **no** |",
+        "| cold read | 600 MB/s | 500 MB/s, J | 1.2 |",
+        "| cold read, CPU of the mount | 2 s/GB | 2 s/GB, J | 1 |",
+        "| cold read, kept in the disk cache | 8 MB | 4 MB, J | 2 |",
+        "| the mount's peak memory above its idle size (`cold`) | 310 MiB | 300 MiB, its buffer | 1.03 |",
     ]
 
 

@@ -1,4 +1,4 @@
-"""The benchmarks of model data: how figures are judged and recorded, and tiny runs with the real link and MinIO."""
+"""The benchmarks of model data: how figures are formatted and recorded, and tiny runs with the real link and MinIO."""
 
 from __future__ import annotations
 
@@ -21,17 +21,14 @@ from tests.kit.real import programs
 @pytest.mark.parametrize(
     ("figure", "row"),
     [
-        (Figure("read", "MB/s", 1800, 2000, "disk", 0.9), "| read | 1,800 MB/s | 2,000 MB/s, disk | 0.9 | ≥ 0.9 | yes |"),
-        (Figure("read", "MB/s", 80, 100, "disk", 0.9), "| 0.8 | ≥ 0.9 | **no** |"),
-        (Figure("wait", "ms", 0.25, 29, "store", 97), "| 116 | ≥ 97 | yes |"),
-        (Figure("wait", "s", 20, 400, "store", 400 / 15), "| 20 | ≥ 26.7 | **no** |"),
-        (Figure("sent", "MB", 101, 100, "model", 1.02), "| 1.01 | ≤ 1.02 | yes |"),
-        (Figure("sent", "MB", 200, 100, "model", 1.02), "| 2 | ≤ 1.02 | **no** |"),
-        (Figure("sent", "MB", 800, 100, "model"), "| 8 |  |  |"),
-        (Figure("lock", "s/GB", 0.3, goal=0.25), "| lock | 0.3 s/GB |  |  | ≤ 0.25 | **no** |"),
+        (Figure("read", "MB/s", 1800, 2000, "disk"), "| read | 1,800 MB/s | 2,000 MB/s, disk | 0.9 |"),
+        (Figure("wait", "ms", 0.25, 29, "store"), "| 116 |"),
+        (Figure("wait", "s", 20, 400, "store"), "| 20 |"),
+        (Figure("sent", "MB", 101, 100, "model"), "| 1.01 |"),
+        (Figure("lock", "s/GB", 0.3), "| lock | 0.3 s/GB |  |  |"),
     ],
 )
-def test_the_unit_of_a_figure_decides_whether_higher_is_better(figure, row):
+def test_the_ratio_of_a_figure_is_inverted_only_for_times(figure, row):
     assert table([figure]).endswith(row)
 
 
@@ -39,8 +36,8 @@ def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
     document = tmp_path / "benchmarks.md"
     document.write_text("before\n<!-- models: begin -->\n<!-- models: end -->\nafter\n")
     add = partial(record.add, file=tmp_path / "recorded.json", document=document)
-    add({"warm": [Figure("old", "s", 1, 2, "x", 1)], "cold": [Figure("kept <", "s", 1, 2, "x", 1)]}, "first run")
-    add({"warm": [Figure("new", "s", 4, 2, "x", 1)]}, "second run")
+    add({"warm": [Figure("old", "s", 1, 2, "x")], "cold": [Figure("kept <", "s", 1, 2, "x")]}, "first run")
+    add({"warm": [Figure("new", "s", 4, 2, "x")]}, "second run")
     text = document.read_text()
     assert re.findall(r"^\| (old|new|kept)", text, re.MULTILINE) == ["new", "kept"]
     assert text.startswith("before\n")

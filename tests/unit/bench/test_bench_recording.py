@@ -25,9 +25,9 @@ def test_a_table_names_its_commit_and_says_if_the_code_was_changed(tmp_path: Pat
     recording.record("data", "new", document)
     recording.record("small files", "new", document)
     (tmp_path / "code.py").write_text("changed")
-    recording.record("urls", "new", document)
+    recording.record("models", "new", document)
 
-    assert recording.commits(document) == before | {"data": commit, "small files": commit, "urls": f"{commit}, with changes"}
+    assert recording.commits(document) == before | {"data": commit, "small files": commit, "models": f"{commit}, with changes"}
     assert recording.recorded("data", document) == "new"
 
 

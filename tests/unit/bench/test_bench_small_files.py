@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench import recording, small_files
+from bench import recording, small_files, snapshots
 from bench.programs import BenchError
 
 
@@ -17,17 +17,17 @@ def words(chart: Path) -> list[str | None]:
 
 @pytest.mark.full
 def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert small_files.main(["--scale=0.01", "--rounds=2", "--before=HEAD"]) == 0
+    assert small_files.main(["--scale=0.01", "--rounds=2"]) == 0
     output = capsys.readouterr()
     assert "bench:" not in output.err
-    assert output.out.count("\n| ") == 27
+    assert output.out.count("\n| ") == 23
     small_files.draw(output.out, tmp_path / "speed.svg")
     assert {"default", "-o dirsync", "rename, 16 threads"} < {*words(tmp_path / "speed.svg")}
 
 
-def test_a_speedup_below_its_goal_is_shown_in_bold() -> None:
-    slow, fast = (small_files.faster("work", [own_s] * 2, [6e-6] * 2, 2.5) for own_s in (3e-6, 2e-6))
-    assert (str(slow), str(fast)) == ("| work | 3 | 6 | **2.00** | ≥ 2.5 |", "| work | 2 | 6 | 3.00 | ≥ 2.5 |")
+def test_a_row_states_whether_it_compares_speeds_or_times() -> None:
+    rows = [str(compare("work", [3e-6] * 2, [6e-6] * 2)) for compare in (small_files.faster, snapshots.compared)]
+    assert rows == ["| work | 3 | 6 | 2.00 | speeds |", "| work | 3 | 6 | 0.50 | times |"]
 
 
 @pytest.mark.full

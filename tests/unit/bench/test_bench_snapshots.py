@@ -9,7 +9,7 @@ from bench import snapshots
 
 @pytest.mark.full
 def test_a_tiny_run_measures_every_row(capsys: pytest.CaptureFixture[str]) -> None:
-    assert snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2", "--before=HEAD"]) == 0
+    assert snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2"]) == 0
     output = capsys.readouterr()
     assert "bench:" not in output.err
-    assert len(output.out.splitlines()) == 2 + 11
+    assert len(output.out.splitlines()) == 2 + 9

@@ -282,7 +282,7 @@ async def test_replicas_agree_whichever_node_had_to_wait_for_its_disk(
 @pytest.mark.full
 @pytest.mark.needs("cgroups")
 def test_prefetching_keeps_faults_off_the_loop_if_the_state_exceeds_the_cache(tmp_path: Path) -> None:
-    """Compare fault counts, because times are meaningless on a busy machine. `python -m bench.cold_state` checks the times."""
+    """Compare fault counts, because times are meaningless on a busy machine. `python -m bench.cold_state` reports the times."""
     rows, _ = cold_state.measure(tmp_path, 1_000_000, 4, 1000)
     print(cold_state.table(rows))
     waited = {(row.load, row.prefetches): row.loop_faults / row.cold_per_s for row in rows if row.cold_per_s}
