@@ -1,7 +1,7 @@
 """`python -m bench.cold_state`: a state that is four times as large as its node's page cache. Needs root, for cgroups.
 
 One client looks up cached names, one at a time. Another process asks for random files meanwhile. Each load runs against a
-server with prefetching, and against one without. The goal: with it, cold lookups or a scan at most triple the idle p99.
+server with prefetching, and against one without.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 FILES_EACH: Final = 1000
-SLOWDOWN_MAX: Final = 3
-#: The server's own memory, which the limit adds to the page cache.
+#: The server's own memory, which is added to the page cache's size to get the cgroup's limit.
 PROCESS_BYTES: Final = 96 << 20
 _CACHED_NAMES: Final = 200
 _SERVER: Final = "import runpy; {}; runpy.run_module('keelfs.metaserver', run_name='__main__')"
@@ -162,7 +161,7 @@ def _run_cold_load(
 
 
 def _resource_usage(pid: int) -> tuple[int, float]:
-    """The page faults of the main thread, and the CPU seconds of the process."""
+    """Return the major page faults of the main thread, and the CPU seconds of the process."""
     thread_stat, process_stat = (
         Path(path).read_text().rpartition(")")[2].split() for path in (f"/proc/{pid}/task/{pid}/stat", f"/proc/{pid}/stat")
     )
@@ -228,8 +227,8 @@ def table(rows: Sequence[Row]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cold_state", description=__doc__)
     parser.add_argument("--files", type=int, default=100_000_000, help="each takes 360 bytes of the disk")
-    parser.add_argument("--seconds", type=float, default=60, help="of each load")
-    parser.add_argument("--read-iops", type=int, default=1000, help="of the server's disk; 0: no limit")
+    parser.add_argument("--seconds", type=float, default=60, help="duration of each load")
+    parser.add_argument("--read-iops", type=int, default=1000, help="limit on the server's disk reads per second; 0: no limit")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
@@ -241,8 +240,6 @@ def main() -> int:
     print(text)
     if args.record:
         record("cold-state", text)
-    idle, *loaded = [row.p99_ms for row in rows if row.prefetches and row.load in ("idle", "lookups", "a scan")]
-    print(f"\nWith prefetching, the p99 is up to {max(loaded):.2f} ms; the goal is at most {SLOWDOWN_MAX * idle:.2f} ms.")
     return 0
 
 

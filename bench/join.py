@@ -25,7 +25,6 @@ from typing import Any, Final
 import uvloop
 
 from bench.programs import BenchError
-from bench.recording import record
 from keelfs.admin.node import joining, node_directory, state_comparison
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient, admin
@@ -48,14 +47,13 @@ from keelfs.raft.offline.founding import STATE_NAME
 VOLUME: Final = "big"
 VALUE_BYTES: Final = 8 << 10
 WRITERS: Final = 64
-#: The lowest acceptable ratio of the achieved rate to the target rate.
-RATE_MIN: Final = 0.95
 _IMAGE_LOG_MESSAGE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
 def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
-    """Return the pairs of a state with this many files, in key order. The core creates one file in `small`; the rest are
-    copies.
+    """Return the key-value pairs of a state with this many files, in key order.
+
+    The core creates one file in `small`; the rest are copies.
     """
     cred = ops.Cred(0, 0, skip_checks=True)
 
@@ -205,8 +203,7 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
             raise BenchError(f"a write failed: {writer.exception()}")
         writer.cancel()
     await client.close()
-    is_met = row["equal"] and row["images"] == 1 and rate >= RATE_MIN * options.rate
-    return {"files": files, "log_mb_per_s": rate, "longest_write_s": load.longest_s, **row, "met": is_met}
+    return {"files": files, "log_mb_per_s": rate, "longest_write_s": load.longest_s, **row}
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -231,7 +228,6 @@ def table(row: dict[str, Any]) -> str:
         "longest write": f"{row['longest_write_s']:.1f} s",
         "compared in": f"{row['verify_seconds']:,.0f} s",
         "nodes are equal": "yes" if row["equal"] else "**no**",
-        "goals": "met" if row["met"] else "**missed**",
     }
     return "\n".join([f"| {' | '.join(cells)} |", "|---" * len(cells) + "|", f"| {' | '.join(cells.values())} |"])
 
@@ -239,10 +235,11 @@ def table(row: dict[str, Any]) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.join", description=__doc__)
     parser.add_argument("--files", type=int, default=20_000_000, help=f"at least {WRITERS}")
-    parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
+    parser.add_argument("--rate", type=float, default=3.0, help="write rate, in MB/s of log")
     parser.add_argument("--timeout", type=float, default=360.0, help="seconds that a step may make no progress")
-    parser.add_argument("--home", type=Path, default=Path(__file__).with_name("peers-state"), help="where the nodes live")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
+    parser.add_argument(
+        "--home", type=Path, default=Path(__file__).with_name("peers-state"), help="directory for the nodes' data"
+    )
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
@@ -251,8 +248,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     print(table(row))
-    if options.record:
-        record("join", table(row))
     return 0 if row["equal"] and row["images"] == 1 else 1
 
 

@@ -23,7 +23,6 @@ from botocore.config import Config
 from bench import join
 from bench.processes import cpu_s, memory_bytes
 from bench.programs import BenchError, spawn, stop, wait_until
-from bench.recording import record
 from bench.snapshots import Node
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import ClientError
@@ -63,8 +62,9 @@ class Site:
         )
 
     def page(self, first: int) -> list[float]:
-        """List one page, starting at key number `first`. Return the elapsed seconds, and the gateway's and server's CPU
-        seconds.
+        """List the page that starts at key number `first`.
+
+        Return the elapsed seconds, and the CPU seconds of the gateway and of the server.
         """
         # The prefix leaves out the directory that `Node` makes.
         parameters = {"Bucket": "all", "Prefix": "file-", "StartAfter": join.name_of(first - 1).decode() if first else ""}
@@ -89,8 +89,7 @@ def _row(title: str, pages: Sequence[list[float]]) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.listings", description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"at least {2 * PAGE} for each round")
-    parser.add_argument("--rounds", type=int, default=15, help="pages from the middle, each another one")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
+    parser.add_argument("--rounds", type=int, default=15, help="number of distinct pages to list from the middle")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
@@ -103,9 +102,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     note = f"{options.keys:,} keys; the median of {options.rounds} pages from the middle; {os.cpu_count()} cores."
-    print(table := "\n".join([HEAD, first, middle, "", f"{note} The gateway then has {memory_mib} MiB."]))
-    if options.record:
-        record("listings", table)
+    print("\n".join([HEAD, first, middle, "", f"{note} The gateway then has {memory_mib} MiB."]))
     return 0
 
 

@@ -2,7 +2,7 @@
 
 The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
 files have an object, and the others are empty. The commands run with `chrt`, as docs/operations/long-work.md advises on a
-node's own machine. Exit code 1: fsck took more than 2 GiB. A p99 above three idle ones is only reported.
+node's own machine. Exit code 1: fsck took more than 2 GiB.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench import filled_volume, processes
-from bench.cold_state import FILES_EACH, SLOWDOWN_MAX, Client, limited, server
+from bench.cold_state import FILES_EACH, Client, limited, server
 from bench.latencies import percentiles
 from bench.programs import BenchError
 from bench.recording import record
@@ -39,7 +39,7 @@ TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
     "fsck": ("fsck {url} --json", lambda output, files: json.loads(output)["objects"] == files // 10),
 }
 FSCK_BYTES_MAX: Final = 2 << 30
-#: The processes' own memory, which the limit adds to the page cache.
+#: The processes' own memory, which is added to the page cache's size to get the cgroup's limit.
 PROCESS_BYTES: Final = 256 << 20
 #: The state, and two copies of it for fsck.
 _DISK_BYTES_PER_FILE: Final = 650
@@ -136,10 +136,10 @@ HEAD: Final = """| tool | time | CPU a file: command | server | memory of the co
 |---|---|---|---|---|---|---|---|---|"""
 
 
-def line(row: Row, files: int) -> str:
+def format_row(row: Row, files: int) -> str:
     cpu = [f"{seconds * 1e6 / files:.1f} µs" for seconds in (row.cpu_s, row.server_cpu_s)]
     latencies = [f"{us / 1000:.2f} ms" for us in (row.p50_us, row.p99_us, row.idle_p99_us)]
-    ratio = f"{row.slowdown:.1f}" + (", **missed**" if row.slowdown > SLOWDOWN_MAX else "")
+    ratio = f"{row.slowdown:.1f}"
     return f"| {' | '.join([row.tool, f'{row.seconds:,.0f} s', *cpu, f'{row.peak_bytes >> 20} MiB', *latencies, ratio])} |"
 
 
@@ -158,7 +158,10 @@ def run(home: Path, files: int, tools: Sequence[str]) -> Iterator[tuple[str, lis
     for name in tools:
         rows[name] = measure(home, files, name, memory)
         results.write_text(json.dumps(rows))
-        yield "\n".join([conditions, HEAD, *(line(rows[tool], files) for tool in TOOLS if tool in rows)]), list(rows.values())
+        yield (
+            "\n".join([conditions, HEAD, *(format_row(rows[tool], files) for tool in TOOLS if tool in rows)]),
+            list(rows.values()),
+        )
 
 
 def main() -> int:

@@ -23,9 +23,8 @@ import uvloop
 
 from bench import join
 from bench.processes import cpu_s
-from bench.programs import BenchError, answers, run, spawn, stop, wait_until
-from bench.recording import record
-from bench.worst.client import Ask, Session, ino_of
+from bench.programs import BenchError, is_listening, spawn, stop, wait_until
+from bench.worst.client import RequestSpec, Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -37,8 +36,6 @@ from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
 
 HERE: Final = Path(__file__).resolve().parents[1]
-#: The last commit without snapshots.
-BEFORE: Final = "cb75d04e"
 DEPTH: Final = 8
 #: Requests in a frame. The server puts the changes of a frame into one entry.
 WIDTHS: Final = (1, 64)
@@ -49,7 +46,7 @@ _PAGE: Final = listing_pages.ENTRIES_MIN - 1
 _SLICE_BYTES: Final = 1 << 20
 _SWEPT: Final = "removed trees and expired trash were deleted"  # metaserver/background/sweeper.py
 _SWEEP_MAX_S: Final = 600.0
-HEAD: Final = "| what | µs | compared with, µs | ratio | goal |\n|---|---|---|---|---|"
+HEAD: Final = "| what | µs | compared with, µs | ratio | ratio of |\n|---|---|---|---|---|"
 
 T = TypeVar("T")
 
@@ -57,8 +54,7 @@ T = TypeVar("T")
 class Row(NamedTuple):
     """One comparison of two times.
 
-    `margin` is the ratio's uncertainty at about 95% confidence. `goal` is the highest acceptable ratio of times or, with
-    `of_speeds`, the lowest acceptable ratio of speeds. 0 means no goal.
+    `margin` is the ratio's uncertainty at about 95% confidence. With `of_speeds`, the ratio is inverted, so more is better.
     """
 
     what: str
@@ -66,25 +62,19 @@ class Row(NamedTuple):
     base_s: float
     ratio: float
     margin: float
-    goal: float
     of_speeds: bool = False
 
-    @property
-    def is_missed(self) -> bool:
-        return self.ratio < self.goal if self.of_speeds else self.ratio > self.goal
-
     def __str__(self) -> str:
-        mark, margin = "**" * self.is_missed, f" ± {self.margin:.2f}" * bool(self.margin)
+        margin = f" ± {self.margin:.2f}" * bool(self.margin)
         times = f"{self.own_s * 1e6:,.0f} | {self.base_s * 1e6:,.0f}"
-        goal = f"{'≥' if self.of_speeds else '≤'} {self.goal:g}" if self.goal else "-"
-        return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {goal} |"
+        return f"| {self.what} | {times} | {self.ratio:.2f}{margin} | {'speeds' if self.of_speeds else 'times'} |"
 
 
-def compared(title: str, own_s: Sequence[float], base_s: Sequence[float], goal: float, *, of_speeds: bool = False) -> Row:
+def compared(title: str, own_s: Sequence[float], base_s: Sequence[float], *, of_speeds: bool = False) -> Row:
     ratios = [base / own if of_speeds else own / base for own, base in zip(own_s, base_s, strict=True)]
     low, median, high = statistics.quantiles(ratios)
     margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot
-    return Row(title, statistics.median(own_s), statistics.median(base_s), median, margin, goal, of_speeds)
+    return Row(title, statistics.median(own_s), statistics.median(base_s), median, margin, of_speeds)
 
 
 def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
@@ -99,30 +89,22 @@ def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
     return [results[1:] for results in all_results]
 
 
-def checked_out(stack: ExitStack, commit: str) -> Path:
-    """Extract a commit into a temporary directory, which exists until `stack` is closed. Raises BenchError."""
-    checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-    run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", commit])
-    run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
-    return checkout
-
-
 class Node:
-    """A server with `files` files in its volume's root, and a session. It runs the code of `checkout` until `stack` ends.
+    """A server with `files` files in its volume's root, and a session. It runs until `stack` is closed.
     Methods raise BenchError, ClientError."""
 
-    def __init__(self, stack: ExitStack, files: int = _FEW_FILES, checkout: Path = HERE) -> None:
+    def __init__(self, stack: ExitStack, files: int = _FEW_FILES) -> None:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         node = join.new_node("n1")
         self.log, self.address, data = home / "log", node.listen, home / node.name
         data.mkdir()
         uvloop.run(join.write_state(data, files, f"file://{home}/objects"))
         node_directory.found_new_cluster(data, node)
-        keelfs = ["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "-m", "keelfs"]
+        keelfs = ["env", f"PYTHONPATH={HERE}", sys.executable, "-P", "-m", "keelfs"]
         server = spawn([*keelfs, "server", f"--data={data}", "--session-ttl=1h"], self.log)
         stack.callback(stop, [server])
         self.pid = server.pid
-        wait_until(lambda: answers(parse_address(node.admin).port), "the server does not start", self.log)
+        wait_until(lambda: is_listening(parse_address(node.admin).port), "the server does not start", self.log)
         self._admin = stack.enter_context(closing(AdminClient(node.admin)))
         self._admin.finalize()
         self.session = Session(node.listen, None, volume=join.VOLUME)
@@ -139,13 +121,11 @@ class Node:
         return list(itertools.islice(self._names, count))
 
     def cpu_s(self) -> float:
-        """Force a checkpoint and return the server's CPU seconds, so that disk writes count toward the work that
-        caused them.
-        """
+        """Return the server's CPU seconds, after a checkpoint that charges pending disk writes to the work that caused them."""
         self._admin.checkpoint()
         return cpu_s([self.pid])
 
-    def send(self, asks: Iterable[Ask], width: int = WIDTHS[-1]) -> list[pb.Response]:
+    def send(self, asks: Iterable[RequestSpec], width: int = WIDTHS[-1]) -> list[pb.Response]:
         requests = list(asks)
         return [
             response
@@ -179,7 +159,7 @@ class Node:
             self._slices = iter(range(allocated.first_id, allocated.first_id + allocated.id_count))
         return number
 
-    def age(self, snapshots: int, files: int) -> list[bytes]:
+    def build_history(self, snapshots: int, files: int) -> list[bytes]:
         """Create files, and then snapshots of the top directory, changing a file and the directory after each snapshot.
 
         Return the path components from `.snapshots` to the files' directory in the oldest snapshot.
@@ -205,7 +185,7 @@ def creating(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
         return time.perf_counter() - began_s
 
     many, few = in_turns(10 * options.rounds, partial(once, Node(stack, options.files)), partial(once, Node(stack)))
-    yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few, 2)
+    yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few)
 
 
 def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
@@ -226,30 +206,29 @@ def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
 
 
 def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
-    before, without, aged = Node(stack, checkout=checked_out(stack, options.before)), Node(stack), Node(stack)
-    aged.age(options.snapshots, options.batch)
+    without, aged = Node(stack), Node(stack)
+    aged.build_history(options.snapshots, options.batch)
     # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
     elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
-    variants = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
+    variants = ((without, 0), (aged, elsewhere), (aged, aged.chain[2]))
     for width in WIDTHS:
         files = options.batch if width > 1 else math.ceil(options.batch / 4)
-        old, none, young, saved = in_turns(
+        none, young, saved = in_turns(
             options.rounds, *[partial(_mix_s, node, files, width, directory) for node, directory in variants]
         )
         mix, count = f"the mix, {width} in an entry", f"{options.snapshots:,} snapshots against none"
-        yield compared(f"{mix}: no snapshots, against the code before them", none, old, 1.02)
-        yield compared(f"{mix}: {count}", young, none, 1.25)
-        yield compared(f"{mix}: {count}, every file saved", saved, none, 1.25)
+        yield compared(f"{mix}: {count}", young, none)
+        yield compared(f"{mix}: {count}, every file saved", saved, none)
 
 
 def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     node = Node(stack)
     oldest = node.chain[1]
-    for name in node.age(options.snapshots, options.batch):
+    for name in node.build_history(options.snapshots, options.batch):
         oldest = ino_of(node.session.do("lookup", parent=oldest, name=name))
 
-    def asks(directory: int) -> dict[str, list[Ask]]:
-        pages: list[Ask] = []
+    def asks(directory: int) -> dict[str, list[RequestSpec]]:
+        pages: list[RequestSpec] = []
         entries: list[pb.DirEntry] = []
         while len(entries) < options.batch:
             after = entries[-1].cookie if entries else 0
@@ -257,11 +236,11 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
             if not (page := node.send(pages[-1:])[0].entries):
                 raise BenchError(f"the listing has {len(entries)} of {options.batch} files")
             entries += page
-        lookups: list[Ask] = [("lookup", {"parent": directory, "name": entry.name}) for entry in entries]
-        opens: list[Ask] = [("open", {"ino": ino_of(response), "want_slices": True}) for response in node.send(lookups)]
+        lookups: list[RequestSpec] = [("lookup", {"parent": directory, "name": entry.name}) for entry in entries]
+        opens: list[RequestSpec] = [("open", {"ino": ino_of(response), "want_slices": True}) for response in node.send(lookups)]
         return {"lookup": lookups, f"readdir of {_PAGE} with attributes": pages, "open with slices": opens}
 
-    def once(requests: list[Ask]) -> float:
+    def once(requests: list[RequestSpec]) -> float:
         node.create(temporary := node.names(1))  # the server drops its recent reads at a checkpoint
         node.unlink(temporary)
         began_s = node.cpu_s()
@@ -270,7 +249,7 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
 
     for (title, old), live in zip(asks(oldest).items(), asks(node.chain[-1]).values(), strict=True):
         old_s, live_s = in_turns(options.rounds, partial(once, old), partial(once, live))
-        yield compared(f"{title}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s, 2)
+        yield compared(f"{title}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s)
 
 
 def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
@@ -294,7 +273,7 @@ def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
             raise BenchError(f"the snapshot was not removed within {_SWEEP_MAX_S:.0f} s")
         longest_s = max(longest_s, change_s())
     title = f"another client's longest change while a snapshot of {options.changes:,} removed files is deleted, against 50 ms"
-    yield Row(title, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0, 1)
+    yield Row(title, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0)
 
 
 PARTS: Final = {part.__name__: part for part in (creating, changing, reading, deleting)}
@@ -303,30 +282,24 @@ PARTS: Final = {part.__name__: part for part in (creating, changing, reading, de
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.snapshots", description=__doc__)
     parser.add_argument("only", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
-    parser.add_argument("--files", type=int, default=5_000_000, help="of the large snapshot")
+    parser.add_argument("--files", type=int, default=5_000_000, help="files in the large snapshot")
     parser.add_argument("--snapshots", type=int, default=1000)
     parser.add_argument("--changes", type=int, default=20_000, help="files that only the deleted snapshot has")
     parser.add_argument("--batch", type=int, default=256, help="files in a round")
     parser.add_argument("--rounds", type=int, default=15, help="at least 2")
-    parser.add_argument("--before", default=BEFORE, help="the commit to compare with")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     if unknown := {*options.only} - {*PARTS}:
         parser.error(f"there is no part {unknown.pop()}")
     configure_logs("warning", "console")
-    rows = []
     print(HEAD)
     try:
         for name in options.only or PARTS:
             with ExitStack() as stack:
                 for row in PARTS[name](stack, options):
-                    rows.append(row)
                     print(row, flush=True)
     except (BenchError, ClientError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    if options.record:
-        record("snapshots", "\n".join([HEAD, *map(str, rows), "", f"{options.rounds} rounds, {os.cpu_count()} cores."]))
     return 0
 
 

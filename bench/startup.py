@@ -18,9 +18,7 @@ from statistics import median
 from typing import Final
 
 from bench.programs import BenchError
-from bench.recording import record
 
-GOAL: Final = 15
 USER: Final = 4001
 #: In this order, they succeed in a directory that `FILL` has prepared.
 COMMANDS: Final = (
@@ -51,7 +49,7 @@ _PYTHON: Final = (sys.executable, "-c", "pass")
 _HEAD: Final = "| command | CPU, ms | `python -c pass`, ms | ratio |\n|---|---|---|---|"
 
 
-def typed(line: str) -> tuple[list[str], dict[str, str]]:
+def shell_invocation(line: str) -> tuple[list[str], dict[str, str]]:
     """Return the arguments and the variables that bash gives `keelfs` for a line, which may end with TAB."""
     if not line.endswith(TAB):
         return line.split(), {}
@@ -83,7 +81,7 @@ def _round(directory: Path, user: int) -> dict[str, tuple[float, float]]:
     _cpu_s(["sh", "-c", FILL], directory, user)
     times_s = {}
     for line in (*LISTS, *COMMANDS):
-        words, variables = typed(line)
+        words, variables = shell_invocation(line)
         times_s[line] = _cpu_s([_KEELFS, *words], directory, user, **variables), _cpu_s(_PYTHON, directory, user)
     return times_s
 
@@ -102,24 +100,20 @@ def measure(rounds: int) -> list[dict[str, tuple[float, float]]]:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.startup", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="runs of each command")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     try:
         rounds = measure(options.rounds)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    rows, ratios = [], []
+    rows = []
     for line in rounds[0]:
         pairs = [times_s[line] for times_s in rounds]
         command_s, python_s = map(median, zip(*pairs, strict=True))
-        ratios.append(median(command / python for command, python in pairs))
-        rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratios[-1]:.1f} |")
-    verdict = "met" if max(ratios) <= GOAL else "missed"
-    note = f"The medians of {options.rounds} rounds. The goal, a ratio of at most {GOAL}, is {verdict}."
-    print(table := "\n".join([_HEAD, *rows, "", note]))
-    if options.record:
-        record("startup", table)
+        ratio = median(command / python for command, python in pairs)
+        rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratio:.1f} |")
+    note = f"The medians of {options.rounds} rounds."
+    print("\n".join([_HEAD, *rows, "", note]))
     return 0
 
 

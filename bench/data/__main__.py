@@ -1,6 +1,6 @@
-"""`python -m bench.data [PART...]`: the data path of one mount on MinIO. Prints each figure beside its goal.
+"""`python -m bench.data [PART...]`: the data path of one mount on MinIO.
 
-Needs root. Exit code 0: everything was measured, whether or not the goals were reached. See docs/internals/measurements.md.
+Needs root. Exit code 0: everything was measured. See docs/internals/measurements.md.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from bench.programs import interleaved
 from bench.recording import record
 from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
 
-PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), LARGE, "streams")
+PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_CASES), LARGE, "streams")
 _BENCH: Final = Path(__file__).resolve().parents[1]
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("data", __doc__, PARTS)
     peers.add_juicefs(parser)
     add = parser.add_argument
-    add("--rounds", type=int, default=3, help="the median counts")
+    add("--rounds", type=int, default=3, help="number of rounds; the median is reported")
     add("--systems", choices=(KEELFS, f"{KEELFS},{JUICEFS}"), default=f"{KEELFS},{JUICEFS}", metavar="keelfs[,juicefs]")
     add("--buffer-mib", type=int, default=300, help="--buffer-size of both systems; 300 is their default")
     add("--gil", action="store_true", help="show where the mount holds the interpreter lock, with py-spy")
@@ -87,4 +87,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

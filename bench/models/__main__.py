@@ -1,6 +1,6 @@
-"""`python -m bench.models [PART...]`: model data behind a limited link to MinIO. Prints each figure beside its goal.
+"""`python -m bench.models [PART...]`: model data behind a limited link to MinIO.
 
-Needs root. Exit code 0: everything was measured, whether or not the goals were reached. See docs/internals/measurements.md.
+Needs root. Exit code 0: everything was measured. See docs/internals/measurements.md.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PARTS: Final[dict[str, Callable[[Site], Iterator[figures.Figure]]]] = {
 }
 
 
-def parsed() -> argparse.Namespace:
+def parse_options() -> argparse.Namespace:
     parser = peers.parser_for("models", __doc__, PARTS)
     peers.add_juicefs(parser)
     add = parser.add_argument
@@ -54,4 +54,4 @@ def compare(options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(peers.exit_code(compare, parsed()))
+    sys.exit(peers.exit_code(compare, parse_options()))

@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.programs import BenchError
-from bench.recording import record
 from bench.worst.inputs import VOLUME, Inputs
-from bench.worst.leader import Steps, leading
+from bench.worst.leader import Steps, running_leader
 from bench.worst.table import WITHOUT_ROW, WORST, names
 from keelfs.core import model
 
@@ -45,23 +44,22 @@ def measure(inputs: Inputs, only: Sequence[str] = (), *, snapshots: bool = False
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.worst", description=__doc__)
     parser.add_argument("only", nargs="*", help="rows, by one of their names; default: all")
-    parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="of the directory trees")
-    parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
+    parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="depth of the directory trees")
+    parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="hard links to one file; other counts scale with it")
     parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
-    lines = ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"]
-    print(*lines, sep="\n")
+    print("| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |\n|---|---|---|---|")
     try:
         with (
             tempfile.TemporaryDirectory(dir="/var/tmp") as home,
-            leading(Path(home)) as leader,
+            running_leader(Path(home)) as leader,
             closing(Inputs(leader, options.depth, options.links)) as inputs,
         ):
             for title, (step_s, any_s) in measure(inputs, options.only, snapshots=options.snapshots):
                 mark = "**" * (step_s > STEP_MAX_S)
-                lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |")
-                print(lines[-1], flush=True)
+                print(
+                    f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |", flush=True
+                )
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
@@ -69,8 +67,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     notes = [f"{conditions} Without a row of their own:"]
     notes += [f"- {', '.join(f'`{name}`' for name in row_names)}: {reason}." for reason, row_names in WITHOUT_ROW.items()]
     print("", *notes, sep="\n")
-    if options.record:
-        record("worst", "\n".join([*lines, "", f"{conditions} `bench/worst/table.py` says why the others need no row."]))
     return 0
 
 
