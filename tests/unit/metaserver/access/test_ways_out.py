@@ -409,7 +409,10 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
     async with scene.eve() as eve:
         inode = reads.getattr(store, ino_of(await eve.ask(pb.Create(parent=scene.own.top, name=b"new", mode=0o444))))
         assert (inode.uid, inode.gid) == (1000, 100)
-        assert not (await eve.ask(pb.SetAttr(ino=inode.ino, valid=SetAttrValid.SIZE, size=9))).errno, "ftruncate"
+        unchecked = pb.Cred(skip_checks=True)  # as a mount sends it for an open file
+        assert not (await eve.ask(pb.SetAttr(ino=inode.ino, valid=SetAttrValid.SIZE, size=9, cred=unchecked))).errno, (
+            "ftruncate"
+        )
         await scene.chmod(inode.ino, 0o644)
         for message in (
             pb.SetAttr(ino=inode.ino, valid=SetAttrValid.UID | SetAttrValid.SIZE),
@@ -419,7 +422,8 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
         ):
             assert (await eve.ask(message)).errno == errno.EPERM, message
         number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
-        for message in (write(file, number, b"bad"), pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1)):
+        truncations = [pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1, cred=cred) for cred in (None, unchecked)]
+        for message in (write(file, number, b"bad"), *truncations):
             await scene.chmod(file, 0o4777)
             ino_of(await eve.ask(message))
             assert reads.getattr(store, file).mode == 0o100777
