@@ -10,7 +10,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.cluster import catalog, positions
-from keelfs.core.cluster.catalog import FIRST, How, Place
+from keelfs.core.cluster.catalog import FIRST, Place, PlaceAction
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.metaserver.admin.base_service import answering
 from keelfs.metaserver.admin.call import Call
@@ -108,11 +108,13 @@ class GroupAdmin(ClusterAdmin):
     @answering
     async def SetPlace(self, request: admin_pb2.SetPlaceRequest, call: Call) -> admin_pb2.SetPlaceReply:
         name, writes = request.name[:256], self._leader_state().writes
-        op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.REGISTER)
+        op = Place(request.group, request.moves, request.created_ns).op(
+            name, PlaceAction.RELEASE if request.release else PlaceAction.REGISTER
+        )
         result = await writes.call(op, by=call.identity)
         if result.errno == errno.EEXIST and (local_place := catalog.local_place(self._txn, name)) is not None:
             # The first group's own volumes have no place. Record one, so that the caller learns that its volume is outdated.
-            await writes.call(local_place.op(name, How.REGISTER))
+            await writes.call(local_place.op(name, PlaceAction.REGISTER))
         require_success(result)
         return admin_pb2.SetPlaceReply()
 

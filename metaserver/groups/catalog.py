@@ -12,7 +12,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import keys, reads
 from keelfs.core.cluster import catalog
-from keelfs.core.cluster.catalog import FIRST, How
+from keelfs.core.cluster.catalog import FIRST, PlaceAction
 from keelfs.core.entry import SetPlace
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.usage import usage_of
@@ -94,7 +94,7 @@ class Catalog(abc.ABC):
         except FsError as error:
             if error.errno != errno.EEXIST:
                 _log.warning("the place of a volume could not be corrected", volume=name, why=error.detail)
-            elif op.action == How.REGISTER:
+            elif op.action == PlaceAction.REGISTER:
                 _log.error("the catalog has another volume of this name, which clients get", volume=name, why=error.detail)
         except (CallFailed, ReplicationError) as error:
             _log.debug("the place of a volume could not be corrected", volume=name, why=str(error))
@@ -109,8 +109,8 @@ class Catalog(abc.ABC):
             return None
         if local_place is not None:
             is_implicit = catalog_place is None and (local_place.group, local_place.moves) == (FIRST, 0)
-            return None if is_implicit else local_place.op(name, How.REGISTER)
-        return None if catalog_place is None else catalog_place.op(name, How.RELEASE)
+            return None if is_implicit else local_place.op(name, PlaceAction.REGISTER)
+        return None if catalog_place is None else catalog_place.op(name, PlaceAction.RELEASE)
 
     async def _survey(self, trigger: asyncio.Event) -> None:
         """Measure the load and correct the places, every SURVEY_S and whenever `trigger` is set."""

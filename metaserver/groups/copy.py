@@ -19,7 +19,7 @@ from keelfs.core import keys
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.cluster import backups, catalog, formats
-from keelfs.core.cluster.catalog import FIRST, How, Place
+from keelfs.core.cluster.catalog import FIRST, Place, PlaceAction
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import require_success
@@ -58,17 +58,17 @@ class CatalogCopy(Catalog):
 
     async def _request(self, op: ops.SetPlace) -> None:
         # Release locally first, so that this group can no longer create a volume with that name.
-        if op.action == How.RELEASE:
+        if op.action == PlaceAction.RELEASE:
             require_success(await self._writes.call(op))
         request = admin_pb2.SetPlaceRequest(
-            name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.action == How.RELEASE
+            name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.action == PlaceAction.RELEASE
         )
         try:
             await self.calls.call(FIRST, "SetPlace", request, _CALL_S)
         except CallFailed as error:
             # Only the first group knows whether the release took effect, so fetch the whole catalog. If the place still exists,
             # that restores the local copy, and a survey retries the release.
-            self._wants_whole |= op.action == How.RELEASE and error.errno != errno.EEXIST
+            self._wants_whole |= op.action == PlaceAction.RELEASE and error.errno != errno.EEXIST
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
             raise
@@ -136,7 +136,7 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops
     new: tuple[grants.Grant, ...] = ()
     with contextlib.suppress(CorruptState):
         if key[:1] == keys.PLACE:
-            yield (catalog.decode_place(value) if value else Place(0)).op(name, How.COPY)
+            yield (catalog.decode_place(value) if value else Place(0)).op(name, PlaceAction.COPY)
         elif key[:1] == keys.RAFT_GROUP and value:
             yield ops.SetGroup(*catalog.decode_group(key, value))
         elif key == keys.BACKUPS and value:

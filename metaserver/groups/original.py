@@ -158,7 +158,7 @@ class Original(Catalog):
         if catalog.home(txn, name) == FIRST and catalog.local_place(txn, name) is None:
             await self.settle(name)  # a destroyed volume may have left a stale place behind
             if (chosen := await self._choose(requested_group)) != FIRST:
-                require_success(await self._writes.call(ops.SetPlace(name, chosen, 0, catalog.How.RESERVE)))
+                require_success(await self._writes.call(ops.SetPlace(name, chosen, 0, catalog.PlaceAction.RESERVE)))
         home = catalog.home(txn, name)
         if requested_group not in (0, home):
             raise FsError(errno.EEXIST, f"the name {name!r} is in use in Raft group {home}; choose another name")

@@ -96,7 +96,7 @@ def _administer(log: Recorder) -> None:
     log.serve(ops.SkipNumbers(1000, True))
     log.serve(ops.JoinCatalog(1, volumes.counters(log.state)))
     log.serve(ops.SetGroup(2, ("n1", "n2"), "founder", False))
-    log.serve(ops.SetPlace("elsewhere", 2, 0, catalog.How.RESERVE))
+    log.serve(ops.SetPlace("elsewhere", 2, 0, catalog.PlaceAction.RESERVE))
 
 
 def _quotas(log: Recorder, mount: Session) -> None:

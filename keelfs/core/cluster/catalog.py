@@ -67,11 +67,11 @@ class Place(NamedTuple):
         """The sort key among places with the same name. The highest wins: the newer volume, then the later move."""
         return self.created_ns, self.moves
 
-    def op(self, name: str, action: How) -> SetPlace:
+    def op(self, name: str, action: PlaceAction) -> SetPlace:
         return SetPlace(name, self.group, self.moves, action, self.created_ns)
 
 
-class How(enum.IntEnum):
+class PlaceAction(enum.IntEnum):
     """What SetPlace does."""
 
     COPY = 0  # copy the place from the first group; group 0 means that the name has no place
@@ -269,23 +269,23 @@ def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
     Damage is reported as EIO. CorruptState would stop the whole group, because the entry has no volume to quarantine.
     """
     require_volume_name(op.name)
-    new = Place(op.group, op.moves, ctx.wall_ns if op.action == How.RESERVE else op.created_ns)
+    new = Place(op.group, op.moves, ctx.wall_ns if op.action == PlaceAction.RESERVE else op.created_ns)
     key = keys.place(op.name)
-    if op.group or op.action != How.COPY:
+    if op.group or op.action != PlaceAction.COPY:
         _require_number(op.group)
-    if op.action != How.COPY:
+    if op.action != PlaceAction.COPY:
         try:
             local, listed = local_place(txn, op.name), place(txn, op.name)
         except CorruptState as damage:
             raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
         for existing in filter(None, (listed, local)):
-            if op.action == How.RESERVE and (existing.group, existing.moves) == (new.group, 0):
+            if op.action == PlaceAction.RESERVE and (existing.group, existing.moves) == (new.group, 0):
                 return Result()
-            if op.action == How.RESERVE or (op.action == How.REGISTER and not _replaces(new, existing)):
+            if op.action == PlaceAction.RESERVE or (op.action == PlaceAction.REGISTER and not _replaces(new, existing)):
                 raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {existing.group}; choose another name")
-        if op.action == How.RELEASE and (listed != new or (local is not None and local.group == new.group)):
+        if op.action == PlaceAction.RELEASE and (listed != new or (local is not None and local.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")
-    if op.group and op.action != How.RELEASE:
+    if op.group and op.action != PlaceAction.RELEASE:
         txn.put(key, _PLACE.pack(_VERSION, *new))
     elif txn.get(key) is not None:
         txn.delete(key)

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
 from keelfs.core.cluster import catalog, move_keys, moves
-from keelfs.core.cluster.catalog import How
+from keelfs.core.cluster.catalog import PlaceAction
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.data import extents
 from keelfs.core.entry import Entry, Item, Result
@@ -88,7 +88,7 @@ class _Mount(World):
     def __init__(self, group: Group, name: str, trash_days: int) -> None:
         self.group, self.waited_ns, self.seq, self.acked = group, 0, 0, 0
         if group.number != catalog.FIRST:
-            group.serve(e.SetPlace(name, group.number, 0, How.COPY))
+            group.serve(e.SetPlace(name, group.number, 0, PlaceAction.COPY))
         created = group.serve(e.CreateVolume(name, json.dumps({"inline_bytes": 64, "trash_days": trash_days}), 0, 0, 0o777))
         assert created.inode is not None
         self.volume, self.root = created.first, created.inode.ino
@@ -231,7 +231,7 @@ class Cluster:
             step = replace(step, owner_in=f"id{number}")
             if step.step == Receive.RELEASE and (place := catalog.local_place(target.txn, "vol")) is not None:
                 for group in self.groups.values():
-                    group.serve(place.op("vol", How.REGISTER))
+                    group.serve(place.op("vol", PlaceAction.REGISTER))
         result = target.serve(step)
         if result.first:
             if len({group.now_ns for group in self.groups.values()}) == 1:

@@ -11,7 +11,7 @@ import pytest
 from keelfs.core import codec, keys, numbers, reads, volumes
 from keelfs.core import entry as e
 from keelfs.core.cluster import catalog
-from keelfs.core.cluster.catalog import How, Place
+from keelfs.core.cluster.catalog import Place, PlaceAction
 from keelfs.core.errors import FsError
 from keelfs.core.loaded import LoadOrigin
 from tests.kit.budget import Budget
@@ -53,7 +53,7 @@ def test_an_id_range_wider_than_a_stripe_is_refused_only_with_raft_groups() -> N
 def test_every_operation_allocates_ids_from_the_stripes_of_its_group() -> None:
     world = World('{"trash_days": 1}')
     world.serve(e.JoinCatalog(5, (1 << 40,) * 3 + (1000, 1000, 1000)))
-    world.serve(e.SetPlace("loaded", 5, 0, How.COPY))
+    world.serve(e.SetPlace("loaded", 5, 0, PlaceAction.COPY))
     origins = tuple([LoadOrigin(number, "p", False, 9, "u") for number in (0, 1)])
     loaded = world.serve(e.BeginLoad("loaded", "{}", "dump", 1 << 30, origins)).first
     load = codec.decode_load(world.txn.data[keys.load(loaded)])
@@ -78,24 +78,24 @@ def test_a_catalog_name_has_one_volume_and_only_a_later_move_changes_its_group()
     world = World()
     world.serve(e.JoinCatalog(1, ()))
     steps = [
-        (e.SetPlace("vol", 2, 0, How.RESERVE), errno.EEXIST),  # the first group has it
-        (e.SetPlace("vol", 2, 0, How.REGISTER), errno.EEXIST),
-        (e.SetPlace("vol", 2, 1, How.REGISTER), errno.EEXIST),  # an older volume that has moved
-        (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
-        (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
-        (e.SetPlace("kept", 3, 0, How.RESERVE), errno.EEXIST),
-        (e.SetPlace("kept", 3, 1, How.REGISTER), errno.EEXIST),
-        (e.SetPlace("kept", 2, 1, How.REGISTER), 0),  # the newer volume was lost in this group's restore
-        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
-        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
-        (e.SetPlace("new", 3, 0, How.REGISTER), errno.EEXIST),
+        (e.SetPlace("vol", 2, 0, PlaceAction.RESERVE), errno.EEXIST),  # the first group has it
+        (e.SetPlace("vol", 2, 0, PlaceAction.REGISTER), errno.EEXIST),
+        (e.SetPlace("vol", 2, 1, PlaceAction.REGISTER), errno.EEXIST),  # an older volume that has moved
+        (e.SetPlace("kept", 2, 0, PlaceAction.RESERVE), 0),
+        (e.SetPlace("kept", 2, 0, PlaceAction.RESERVE), 0),
+        (e.SetPlace("kept", 3, 0, PlaceAction.RESERVE), errno.EEXIST),
+        (e.SetPlace("kept", 3, 1, PlaceAction.REGISTER), errno.EEXIST),
+        (e.SetPlace("kept", 2, 1, PlaceAction.REGISTER), 0),  # the newer volume was lost in this group's restore
+        (e.SetPlace("new", 2, 0, PlaceAction.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, PlaceAction.REGISTER), 0),
+        (e.SetPlace("new", 3, 0, PlaceAction.REGISTER), errno.EEXIST),
         (e.CreateVolume("new", "{}", 0, 0, 0), errno.EEXIST),
-        (e.SetPlace("new", 3, 1, How.REGISTER), 0),
-        (e.SetPlace("new", 2, 0, How.REGISTER), errno.EEXIST),  # a group that was restored from before the move
-        (e.SetPlace("new", 2, 0, How.RELEASE), errno.EEXIST),
-        (e.SetPlace("new", 3, 1, How.RELEASE), 0),
+        (e.SetPlace("new", 3, 1, PlaceAction.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, PlaceAction.REGISTER), errno.EEXIST),  # a group that was restored from before the move
+        (e.SetPlace("new", 2, 0, PlaceAction.RELEASE), errno.EEXIST),
+        (e.SetPlace("new", 3, 1, PlaceAction.RELEASE), 0),
         (e.CreateVolume("new", "{}", 0, 0, 0), 0),
-        (e.SetPlace("x", 65, 0, How.COPY), errno.EINVAL),
+        (e.SetPlace("x", 65, 0, PlaceAction.COPY), errno.EINVAL),
         (e.JoinCatalog(2, ()), errno.EEXIST),
     ]
     for op, expected in steps:
@@ -106,5 +106,5 @@ def test_the_catalog_overrides_a_stale_local_copy_of_a_moved_volume() -> None:
     world = World()
     assert catalog.home(world.txn, "vol") == catalog.home(world.txn, "unknown") == 1
     moved = Place(2, 1, reads.volume(world.txn, world.volume).created_ns)
-    world.serve(moved.op("vol", How.REGISTER))
+    world.serve(moved.op("vol", PlaceAction.REGISTER))
     assert (catalog.home(world.txn, "vol"), catalog.place(world.txn, "vol")) == (2, moved)

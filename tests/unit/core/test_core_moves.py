@@ -153,7 +153,7 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     assert "later move" in cluster.move_in(source).why
     assert target.keys_of(cluster.volume) == keys_before
     created_ns = reads.volume(source.txn, cluster.volume).created_ns
-    source.serve(e.SetPlace("vol", 2, 1, catalog.How.REGISTER, created_ns))
+    source.serve(e.SetPlace("vol", 2, 1, catalog.PlaceAction.REGISTER, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
@@ -170,7 +170,7 @@ def test_an_outdated_copy_is_removed_only_if_owner_and_catalog_agree() -> None:
         (catalog.Place(2, 1, created_ns), created_ns + 1, errno.EBUSY),
         (catalog.Place(2, 1, created_ns), created_ns, 0),
     ):
-        group.serve(place.op("vol", catalog.How.COPY))
+        group.serve(place.op("vol", catalog.PlaceAction.COPY))
         assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, created_ns=reported_ns)).errno == expected, place
     assert not moves.may_delete(group.txn, cluster.volume)
 
@@ -192,7 +192,7 @@ async def test_a_move_aborts_if_the_target_is_unreachable_during_the_pause(monke
 
 async def test_a_move_aborts_if_the_target_has_a_volume_of_the_same_name() -> None:
     cluster = Cluster(4, steps=5)
-    cluster.groups[2].serve(e.SetPlace("vol", 2, 0, catalog.How.COPY))
+    cluster.groups[2].serve(e.SetPlace("vol", 2, 0, catalog.PlaceAction.COPY))
     cluster.groups[2].serve(e.CreateVolume("vol", "{}", 0, 0, 0o755))
     cluster.check = lambda: None  # type: ignore[method-assign]
     source = cluster.groups[1]
@@ -321,7 +321,7 @@ async def test_a_half_received_orphan_does_not_block_destroying_another_volume()
     [
         (e.SkipNumbers(1 << 40, is_fork=True), "restored"),
         (e.EndMirror(), "promoted"),
-        (e.SetPlace("vol", 3, 1, catalog.How.COPY, 1 << 62), "outdated copy"),
+        (e.SetPlace("vol", 3, 1, catalog.PlaceAction.COPY, 1 << 62), "outdated copy"),
         (e.SetGroup(2, (), "", True), "drained"),
     ],
 )
@@ -470,7 +470,7 @@ async def test_a_move_completes_even_if_the_name_is_reserved_at_the_source_again
 
     def reserve(count: int, is_after: bool, op: e.Op) -> None:
         if is_step(op, Receive.RELEASE):
-            source.serve(e.SetPlace("vol", 1, 0, catalog.How.COPY))
+            source.serve(e.SetPlace("vol", 1, 0, catalog.PlaceAction.COPY))
 
     cluster.fault, cluster.source = reserve, lambda group: replace(real, catalog_ns=polls.__next__)  # type: ignore[method-assign]
     await cluster.move()
@@ -494,8 +494,8 @@ async def test_a_move_does_not_overflow_the_largest_timestamp() -> None:
 @pytest.mark.parametrize(
     ("damaged", "op"),
     [
-        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.REGISTER)),
-        (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.How.RELEASE)),
+        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.PlaceAction.REGISTER)),
+        (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.PlaceAction.RELEASE)),
         (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
     ],
 )

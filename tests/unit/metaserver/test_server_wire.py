@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import machine
-from keelfs.core.cluster.catalog import How
+from keelfs.core.cluster.catalog import PlaceAction
 from keelfs.core.declaration import operation
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.loaded import LoadOrigin
@@ -340,7 +340,7 @@ def test_requests_exactly_at_the_size_limits_are_accepted():
 
 def test_protobuf_enums_match_the_values_in_the_core() -> None:
     for core_enum, proto_enum in (
-        (How, raft_pb2.SetPlace.Action),
+        (PlaceAction, raft_pb2.SetPlace.Action),
         (Leave, raft_pb2.LeaveVolume.Step),
         (Receive, raft_pb2.ReceiveVolume.Step),
     ):

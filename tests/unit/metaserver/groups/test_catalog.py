@@ -17,7 +17,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog
-from keelfs.core.cluster.catalog import How, Place
+from keelfs.core.cluster.catalog import Place, PlaceAction
 from keelfs.core.entry import SetPlace
 from keelfs.core.ops.repair import digest
 from keelfs.metaserver.access import tokens
@@ -102,7 +102,7 @@ async def test_an_abandoned_volume_name_reservation_is_released(tmp_path: Path, 
         # If set earlier, a survey could release "kept" before it is created.
         monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)
         await cluster.start(2)
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, PlaceAction.REGISTER))
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept_place)])
 
 
@@ -136,7 +136,7 @@ async def test_a_retried_name_release_leaves_no_stale_catalog_entry(tmp_path: Pa
                 await cluster.create("later", 2)  # waits for a poll, which delivers the release
             return await call(group, method, request, timeout_s)
 
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, PlaceAction.REGISTER))
         await until(lambda: catalog.place(server.store, "abandoned"))
         monkeypatch.setattr(copy.calls, "call", twice)
         await copy.settle("abandoned")
@@ -162,7 +162,7 @@ async def test_after_a_name_release_times_out_the_catalog_copy_matches_the_first
                 await cluster.create("later", 2)  # waits for a poll, which delivers the release
             raise CallFailed(grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()))
 
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, PlaceAction.REGISTER))
         await until(lambda: catalog.place(server.store, "abandoned"))
         monkeypatch.setattr(copy.calls, "call", timing_out)
         await copy.settle("abandoned")
