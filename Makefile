@@ -36,10 +36,10 @@ setup-slurm:
 setup-full:
 	PYTHON="$(PYTHON)" .ci/setup full
 
-$(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
+$(VENV)/.runtime: requirements/runtime.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup runtime
 
-$(VENV)/.dev: requirements-dev.lock requirements.lock pyproject.toml .ci/setup
+$(VENV)/.dev: requirements/dev.lock requirements/runtime.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup dev
 
 $(LIBRARIES)/.ready: tests/system/ecosystem/requirements.txt pyproject.toml | $(VENV)/.dev
@@ -197,11 +197,11 @@ formats: setup-dev ## write the stored examples in tests/formats, for this versi
 	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
 
 lock: setup-dev  ## pin the dependencies anew
-	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements.lock
-	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements-dev.lock -o requirements-deb.lock
-	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements-protoc.lock
+	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements/runtime.lock
+	$(COMPILE) --group build --extra dev -c requirements/runtime.lock -o requirements/dev.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements/dev.lock -o requirements/image.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements/dev.lock -o requirements/deb.lock
+	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements/protoc.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis

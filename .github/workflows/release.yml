@@ -20,13 +20,13 @@ jobs:
           persist-credentials: false
       - name: Check the bundled libraries for known vulnerabilities
         run: |
-          for lock in requirements-{deb,image}.lock; do
+          for lock in requirements/{deb,image}.lock; do
             pipx run 'pip-audit==2.*' --strict --disable-pip --require-hashes --requirement "$lock"
           done
       - name: List the bundled libraries
         run: |
           for kind in deb image; do
-            pipx run --spec 'cyclonedx-bom==7.*' cyclonedx-py requirements "requirements-$kind.lock" \
+            pipx run --spec 'cyclonedx-bom==7.*' cyclonedx-py requirements "requirements/$kind.lock" \
               --output-reproducible --output-file "keelfs-$kind-components.cdx.json"
           done
       - uses: actions/upload-artifact@v4

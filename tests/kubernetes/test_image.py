@@ -13,7 +13,7 @@ from tests.kubernetes.harness.containers import BUILD, KEELFS, USER
 from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.site import ROOT
 
-_LOCK = ROOT / "requirements-image.lock"
+_LOCK = ROOT / "requirements/image.lock"
 _SIZE_MAX = 245 << 20
 #: Imports every module but those that need other extras or numpy. Prints the user, and the modules that had no bytecode.
 _IMPORT_ALL = """
@@ -29,7 +29,7 @@ print(os.getuid(), [path for path in cached if path and not os.path.exists(path)
 
 def test_the_image_has_the_libraries_that_the_tests_use() -> None:
     image, tested = (
-        set(re.findall(r"^\S+==\S+", lock.read_text(), re.MULTILINE)) for lock in (_LOCK, ROOT / "requirements-dev.lock")
+        set(re.findall(r"^\S+==\S+", lock.read_text(), re.MULTILINE)) for lock in (_LOCK, ROOT / "requirements/dev.lock")
     )
     assert any(pin.startswith("lightkube==") for pin in image)
     assert image <= tested, "run `make lock`"

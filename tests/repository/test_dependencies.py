@@ -71,7 +71,7 @@ def run(*command: str | Path) -> None:
 def test_generated_code_accepts_the_lowest_declared_protobuf_and_grpcio() -> None:
     code = "".join(path.read_text() for path in ROOT.glob("protos/*_pb2*.py"))
     assert max(map(Version, re.findall(r"Protobuf Python Version: (\S+)", code))) <= minimums()["protobuf"]
-    [generator] = re.findall(r"grpcio-tools==(\S+)", (ROOT / "requirements-protoc.lock").read_text())
+    [generator] = re.findall(r"grpcio-tools==(\S+)", (ROOT / "requirements/protoc.lock").read_text())
     assert max(map(Version, [generator, *re.findall(r"GENERATED_VERSION = '(.+)'", code)])) <= minimums()["grpcio"]
 
 
