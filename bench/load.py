@@ -70,10 +70,10 @@ class Session(asyncio.Protocol):
         """Connect and open a session. Raises BenchError, OSError."""
         host, _, port = address.rpartition(":")
         transport, session = await asyncio.get_running_loop().create_connection(cls, host, int(port), ssl=tls)
-        session._transport = transport
+        session._transport = transport  # noqa: SLF001
         frame = pb.ClientFrame(attach=pb.Attach(volume=volume, client="bench", protocol=1))
         transport.write(MAGIC + framed(frame.SerializeToString()))
-        session.root = (await session._attached).root
+        session.root = (await session._attached).root  # noqa: SLF001
         return session
 
     @property

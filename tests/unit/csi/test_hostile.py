@@ -114,7 +114,7 @@ async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path
     host: Any = SimpleNamespace(cgroup_root=tmp_path, key_dir=tmp_path, volume_key_dir=tmp_path.joinpath)
     record = NodeMountRecord(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
     probed = mount.NodeMount(host, tmp_path / "home", record)
-    assert [await probed._is_dead() for _ in range(3)] == [False] * 3  # noqa: SLF001
+    assert [await probed._is_dead() for _ in range(3)] == [False] * 3
     calls[0].has_ended = True
-    await probed._is_dead()  # noqa: SLF001
+    await probed._is_dead()
     assert len(calls) == 2

@@ -250,7 +250,7 @@ async def test_a_client_that_never_reads_loses_its_connection():
         return SimpleNamespace(cancel=lambda: None)
 
     loop, timers, state, (ours, theirs) = asyncio.get_running_loop(), [], ServerState(), socket.socketpair()
-    connection = web_server._Connection(uvicorn.Config(app, ws="none", log_config=None), state, {})  # noqa: SLF001
+    connection = web_server._Connection(uvicorn.Config(app, ws="none", log_config=None), state, {})
     connection.loop = SimpleNamespace(create_task=loop.create_task, call_later=call_later)
     with theirs:
         await loop.connect_accepted_socket(lambda: connection, ours)

@@ -16,7 +16,7 @@ async def test_two_signals_unmount_only_once(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__)
     driver = AsyncMock(ready=asyncio.Event())
     driver.serve.side_effect = lambda: [handler() for handler in handlers.values()]
-    await mount._serve_driver(driver, lambda: None)  # noqa: SLF001
+    await mount._serve_driver(driver, lambda: None)
     assert driver.stop.await_count == 1
 
 
@@ -26,5 +26,5 @@ async def test_the_driver_stops_serving_if_announcing_the_mount_fails(monkeypatc
     driver.serve.side_effect = asyncio.Event().wait
     driver.ready.set()
     with pytest.raises(BrokenPipeError):
-        await mount._serve_driver(driver, Mock(side_effect=BrokenPipeError))  # noqa: SLF001
+        await mount._serve_driver(driver, Mock(side_effect=BrokenPipeError))
     assert asyncio.all_tasks() == before

@@ -45,4 +45,4 @@ async def test_a_release_forgets_the_short_write() -> None:
     adapter, fh = await opened(os.O_RDWR | os.O_DIRECT, 1, None)
     await adapter.write(fh, 0, b"ab")
     await adapter.release(fh)
-    await adapter._truncations.check(INO, 7, HIDDEN.pid)  # noqa: SLF001
+    await adapter._truncations.check(INO, 7, HIDDEN.pid)

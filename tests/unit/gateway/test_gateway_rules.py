@@ -266,8 +266,8 @@ HEAD = b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
 async def test_a_client_that_stalls_loses_its_connection(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving, "SILENCE_S", 0.05)
     ended: list[object] = []
-    lost = serving._Connection.connection_lost  # noqa: SLF001
-    monkeypatch.setattr(serving._Connection, "connection_lost", lambda *args: ended.append(lost(*args)))  # noqa: SLF001
+    lost = serving._Connection.connection_lost
+    monkeypatch.setattr(serving._Connection, "connection_lost", lambda *args: ended.append(lost(*args)))
     async with served() as (_, connect):
         connect(sent)
         await until(lambda: ended, "the end of the connection")

@@ -65,12 +65,12 @@ def test_the_closed_file_checker_is_undecided_without_a_final_read() -> None:
 
 
 def test_set_aside_files_are_found_through_the_mounts_log(tmp_path: Path) -> None:
-    whole = closed_files._contents("0-1-2:100")  # noqa: SLF001
+    whole = closed_files._contents("0-1-2:100")
     (tmp_path / "a b").write_bytes(whole)
     (tmp_path / "short").write_bytes(whole[:50])
     lines = [f"12:00 [warning] set aside /d/f as {tmp_path}/{name}: why: so\n" for name in ("a b", "short", "none")]
     (tmp_path / "log").write_text("".join(lines))
-    set_aside = closed_files._set_aside_files(tmp_path / "log")  # noqa: SLF001
+    set_aside = closed_files._set_aside_files(tmp_path / "log")
     assert [(path, mark) for path, _, mark in set_aside] == [
         ("d/f", mark) for mark in ("0-1-2:100", "50 other bytes", kept.MISSING)
     ]

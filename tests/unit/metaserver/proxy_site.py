@@ -93,7 +93,7 @@ async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterat
 def record_leader_items(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return a list that collects the kinds of the items that the leader receives from now on, except renewals."""
     kinds: list[str] = []
-    handlers = downlink._ITEMS  # noqa: SLF001
+    handlers = downlink._ITEMS
 
     def counted(kind: str, handle: Callable[..., object], *args: object) -> None:
         kinds.append(kind)
@@ -109,7 +109,7 @@ class RawConnection:
 
     async def connect(self, node: Node) -> RawConnection:
         host, _, port = node.listen.rpartition(":")
-        self._reader, self.writer = await asyncio.open_connection(host, int(port), ssl=node.harness._contexts.client())  # noqa: SLF001
+        self._reader, self.writer = await asyncio.open_connection(host, int(port), ssl=node.harness._contexts.client())
         self.writer.write(MAGIC)
         return self
 

@@ -69,7 +69,7 @@ async def test_a_cancellation_during_the_cleanup_leaves_no_pipe_and_no_zombie():
 
     async def leave_while_cancelled():
         async with child_process.running(["sleep", "1000"], piped=True) as process:
-            started.append(process._process)  # noqa: SLF001
+            started.append(process._process)
             asyncio.current_task().cancel()
 
     await asyncio.wait([asyncio.create_task(leave_while_cancelled())])

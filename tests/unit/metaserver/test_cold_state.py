@@ -61,7 +61,7 @@ class Disk:
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     gate = Disk()
-    monkeypatch.setattr(prefetcher, "_run", partial(gate.run, prefetcher._run))  # noqa: SLF001
+    monkeypatch.setattr(prefetcher, "_run", partial(gate.run, prefetcher._run))
     yield gate
     gate.running.set()
 

@@ -58,7 +58,7 @@ async def test_a_copied_data_directory_starts_only_after_the_suggested_command(t
 async def test_the_doctor_says_why_no_server_starts_on_a_copy(tmp_path: Path) -> None:
     await start(data := tmp_path / "data")
     copy = shutil.copytree(data, tmp_path / "copy")
-    blockers = [machine._server(DataDirectory(path, "")).blocker for path in (data, copy)]  # noqa: SLF001
+    blockers = [machine._server(DataDirectory(path, "")).blocker for path in (data, copy)]
     assert blockers == ["", f"{copy} is a copy of a data directory"]
 
 

@@ -1,6 +1,5 @@
 """Regression tests for long pauses in clusters with thousands of sessions."""
 
-# ruff: noqa: SLF001
 from __future__ import annotations
 
 import gc

@@ -311,7 +311,7 @@ async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkey
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         await site.admin.peer()
-        site.server._leadership.close()  # noqa: SLF001
+        site.server._leadership.close()
         with pytest.raises(Disconnected) as refused:
             await site.admin.peer()
         assert refused.value.end is None

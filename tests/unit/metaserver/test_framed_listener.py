@@ -554,5 +554,5 @@ async def test_closing_the_port_cancels_a_pending_attach() -> None:
     async with listening() as port:
         port.service.gate = gate = asyncio.Event()
         await port.raw(MAGIC + ATTACH)
-        await until(lambda: gate._waiters)  # noqa: SLF001
+        await until(lambda: gate._waiters)
     assert asyncio.all_tasks() == before

@@ -20,4 +20,4 @@ def test_a_refused_commit_is_not_charged_to_the_sessions_growth_window(monkeypat
     request = pb.Request(seq=1, at_ns=1, commit_slices={"ino": 2, "slices": [{"len": 1 << 31}] * 513})
     with pytest.raises(FsError, match="too full"):
         limits.begin(Mock(id=7, volume=1), Mock(), request, "commit_slices")
-    assert limits._windows[7] == growth._Window()  # noqa: SLF001
+    assert limits._windows[7] == growth._Window()

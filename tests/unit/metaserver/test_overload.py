@@ -74,7 +74,7 @@ async def test_a_client_looks_for_no_other_leader_while_it_gets_renewals(tmp_pat
         await until(harness.server.leader_state.tables.acknowledgements.is_overloaded)
         for _ in range(2 * STALL_TICKS):
             client.receiver.frame(pb.ServerFrame(renewed=True))
-            client.receiver._tick()  # noqa: SLF001
+            client.receiver._tick()
         relieved.set()
         await reading
         await client.close()

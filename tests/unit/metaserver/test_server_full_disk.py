@@ -65,7 +65,7 @@ async def test_the_log_keeps_accepting_entries_on_a_full_disk(tmp_path: Path, ki
             fill(disk, leave=0)
             for _ in range(14):  # a MiB each: more than the first segment and the ballast
                 assert all([await log_deletion(site, 4000) for _ in range(32)])
-                site.server.resources.pressure._due.set()  # noqa: SLF001
+                site.server.resources.pressure._due.set()
                 await until(lambda: site.server.store.is_clean, "a checkpoint")
 
 

@@ -118,11 +118,11 @@ async def test_a_failing_schedule_is_reported_and_does_not_block_others(scene: S
     assert len(await scene.advance(0)) == len(await scene.advance(0)) == 1
     assert caplog.text.count("snapshot schedules failed") == 1
     server = scene.harness.server
-    (warning,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
+    (warning,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue
     assert f"inode {scene.peer.root} in volume" in warning
     assert ".snapshots" in warning
     await scene.advance()
-    scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001
+    scene.leader.writes._clock_ns = lambda: scene.now_ns
     metrics = await scrape(server)
     assert (metrics.values("keelfs_snapshot_schedule_overdue_seconds"), metrics.values("keelfs_snapshots")) == ([3 * 3600], [2])
     await scene.rename(b".snapshots", b"other")

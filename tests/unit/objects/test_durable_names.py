@@ -91,7 +91,7 @@ def test_threads_that_arrive_during_an_fsync_share_the_next_fsync(monkeypatch: p
         calls.append(path)
         wait_for(lambda: len(arrived) == 9, "the other threads")
 
-    sync_state = directory_syncs._SyncState(Counting())  # noqa: SLF001
+    sync_state = directory_syncs._SyncState(Counting())
     monkeypatch.setattr(directory_syncs, "_SyncState", lambda: sync_state)
     monkeypatch.setattr(directory_syncs, "sync_directory", slow)
     with ThreadPoolExecutor(9) as pool:

@@ -92,7 +92,7 @@ def test_compaction_advises_emptying_the_trash_but_reencryption_does_not(
 ) -> None:
     report = compaction.CompactionReport()
     report.has_trash = True
-    compact._show(report, dry_run=False, rewrites=reencrypt)  # noqa: SLF001
+    compact._show(report, dry_run=False, rewrites=reencrypt)
     assert ("trash" in "".join(capsys.readouterr())) != reencrypt
 
 

@@ -23,13 +23,13 @@ def test_mountpoints_with_unusual_bytes_are_parsed(tmp_path, monkeypatch, name):
     )
     assert [str(mount.mountpoint) for mount in keelfs_mounts()] == [path]
     assert mounted_at(path)[:3] == ("0:52", path, "fuse.keelfs")
-    assert unmounting._mountpoints(tmp_path, "0:52") == [path]  # noqa: SLF001
+    assert unmounting._mountpoints(tmp_path, "0:52") == [path]
 
 
 def test_doctor_reads_only_the_start_of_a_huge_address_file(tmp_path):
     with open(tmp_path / "address", "wb") as file:
         file.truncate(1 << 20)
-    assert len(scope._listen_address(tmp_path / "meta")) <= 1024  # noqa: SLF001
+    assert len(scope._listen_address(tmp_path / "meta")) <= 1024
 
 
 def test_doctor_ignores_a_bogus_server_with_malformed_settings(tmp_path, monkeypatch):

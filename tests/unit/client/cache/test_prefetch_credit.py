@@ -28,7 +28,7 @@ class Reader:
     def configure(self, **options: int) -> None:
         mount = self._mount
         mount.fs = FileSystem(mount.meta, mount.data, FileSystemOptions(hold_after_s=3600, **options))
-        mount.fs.listings._clock = mount.fs.listings._credit._clock = lambda: 0.0  # noqa: SLF001
+        mount.fs.listings._clock = mount.fs.listings._credit._clock = lambda: 0.0
 
     async def _counted(self, request: pb.Request) -> pb.Response:
         response = await self._send(request)

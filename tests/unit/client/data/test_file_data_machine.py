@@ -122,7 +122,7 @@ class FileMachine(RuleBasedStateMachine):
         except FsError as error:
             # After another client's append, only a commit determines the offset of our appended data. If that commit fails, so
             # does the read.
-            assert self.file._is_displaced  # noqa: SLF001
+            assert self.file._is_displaced
             _expect(error, errno.ENOSPC, errno.EDQUOT)
         self._settle()
         self._flush()

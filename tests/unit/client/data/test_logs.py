@@ -88,7 +88,7 @@ async def test_an_append_across_the_end_of_a_chunk_is_one_request() -> None:
     """With two requests, another mount's append could land between them."""
     mount, line = ManualMount(DataSettings("vol", inline_bytes=COMMIT_BYTES_MAX)), b"x" * 100_000
     mount.service.set_size(mount.service.attr().ino, start := CHUNK_BYTES - len(line) // 2)
-    with mock.patch.object(mount.service, "_send", wraps=mount.service._send) as send:  # noqa: SLF001
+    with mock.patch.object(mount.service, "_send", wraps=mount.service._send) as send:
         await commit(mount, mount.open(), start, line, append=True)
     assert send.call_count == 1
     await requests_to_read(mount, start, line)

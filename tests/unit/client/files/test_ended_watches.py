@@ -1,7 +1,5 @@
 """What a mount keeps and what it forgets when a watch ends (decision 0092, invariant L11)."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 import asyncio

@@ -170,7 +170,7 @@ async def test_listing_and_removing_all_entries_takes_linear_work(meta: LocalMet
     directory = fs.cache.dirs.at(top)
     for n in range(count):
         directory.set(DirItem(b"n%d" % n, 10_000 + n, 8, n + 3, None))
-    copied, compact = [], CachedDirectory._compact  # noqa: SLF001
+    copied, compact = [], CachedDirectory._compact
     monkeypatch.setattr(CachedDirectory, "_compact", lambda self: copied.append(len(self.names)) or compact(self))
     served, removed, cookie = 0, 0, 2
     while items := at_once(fs.listings.readdir(top, 1 << 8, cookie, plus=False)):

@@ -61,7 +61,7 @@ async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     meta.foreign_write(ino := meta.path(b"f").ino, b"contents")
     scenes.append(Scene(meta, mount(meta, atime=NOATIME), ino))
     yield scenes[0]
-    scenes[0].fs.times._alarm.close()  # noqa: SLF001 - it would start a report while the event loop closes
+    scenes[0].fs.times._alarm.close()
 
 
 async def test_a_use_is_reported_once_a_day_and_does_not_change_the_inode(scene: Scene) -> None:

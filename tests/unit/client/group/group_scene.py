@@ -81,7 +81,7 @@ class Scene:
             stack,
         )
         self.members[name] = member
-        member.digests._known = self.digests  # noqa: SLF001
+        member.digests._known = self.digests
         await until(lambda: member.membership.key in member.membership.members)
         return member
 

@@ -114,7 +114,7 @@ async def test_an_owner_whose_disk_hangs_still_answers(
 
 async def test_keepalives_continue_while_a_reply_waits_for_several_steps(scene: Scene) -> None:
     [owner], sent, now_s = await scene.group(1), [], [0.0]
-    owner.answers._loop = SimpleNamespace(time=lambda: now_s[0])  # noqa: SLF001
+    owner.answers._loop = SimpleNamespace(time=lambda: now_s[0])
 
     async def send(frame: bytes) -> None:
         sent.append(now_s[0])
@@ -123,7 +123,7 @@ async def test_keepalives_continue_while_a_reply_waits_for_several_steps(scene: 
         now_s[0] += 12
 
     for _ in range(5):
-        await owner.answers._wait_for(SimpleNamespace(send=send, until_s=1000), asyncio.create_task(takes_12_s()))  # noqa: SLF001
+        await owner.answers._wait_for(SimpleNamespace(send=send, until_s=1000), asyncio.create_task(takes_12_s()))
     assert sent == [24, 36, 48, 60]
 
 
@@ -167,8 +167,8 @@ async def test_open_cache_files_are_limited_in_number_and_age(scene: Scene, monk
     await reader.evict(refs[0], PLACE)
     await until(lambda: len(open_cache_files(scene.home)) == 1)
     monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_S", 0.01)
-    owner.holdings.files._open._aging.cancel()  # noqa: SLF001
-    owner.holdings.files._open._close_aged()  # noqa: SLF001
+    owner.holdings.files._open._aging.cancel()
+    owner.holdings.files._open._close_aged()
     await until(lambda: not open_cache_files(scene.home))
 
 
@@ -198,7 +198,7 @@ async def test_a_stalled_reader_uses_bounded_memory_and_delays_no_other_member(s
 async def test_queued_replies_keep_few_fetched_blocks_in_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a member that asks for many cold blocks, and reads slowly, would fill the owner's memory."""
     owner, reader = await scene.group(1, 0)
-    refs, fetched, hashed = [scene.stored() for _ in range(6)], [], owner.holdings._hashed  # noqa: SLF001
+    refs, fetched, hashed = [scene.stored() for _ in range(6)], [], owner.holdings._hashed
 
     def watched(key: str, data: Any) -> Any:
         if (hashed_block := hashed(key, data)) is not None:
@@ -207,7 +207,7 @@ async def test_queued_replies_keep_few_fetched_blocks_in_memory(scene: Scene, mo
 
     monkeypatch.setattr(owner.holdings, "_hashed", watched)
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
-    owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
+    owner.answers._overdraft.blocks_max = 2
     with owner.memory.sending.reserve(1 << 40):
         requests = [(BlockRequest(MemberOp.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
         answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *request_args) for request_args in requests))
@@ -220,7 +220,7 @@ async def test_queued_replies_keep_few_fetched_blocks_in_memory(scene: Scene, mo
 async def test_a_stalled_reader_keeps_few_relayed_blocks_in_memory(scene: Scene) -> None:
     _, relay = await scene.group(1, 0)
     refs, sent = [scene.stored() for _ in range(4)], []
-    relay.answers._overdraft.blocks_max = 2  # noqa: SLF001
+    relay.answers._overdraft.blocks_max = 2
 
     async def stalled_send(frame: bytes) -> None:
         sent.append(frame)
@@ -249,7 +249,7 @@ async def test_a_hung_store_uses_bounded_memory_and_does_not_delay_cached_blocks
     scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
 ) -> None:
     owner, reader = await scene.group(1, 0)
-    cached, gets, get = scene.stored(), [], owner.holdings._gets[0]  # noqa: SLF001
+    cached, gets, get = scene.stored(), [], owner.holdings._gets[0]
     assert await scene.reads(reader, cached)
     await scene.at_rest()
     owner.memory.loading.limit_bytes = 2 << 20
@@ -266,7 +266,7 @@ async def test_a_hung_store_uses_bounded_memory_and_does_not_delay_cached_blocks
 @pytest.mark.full
 async def test_an_owner_retries_store_errors_for_a_limited_time(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
-    failures, get = [1], owner.holdings._gets[0]  # noqa: SLF001
+    failures, get = [1], owner.holdings._gets[0]
 
     def failing(key: str) -> Any:
         failures[0] -= 1
@@ -287,7 +287,7 @@ async def test_the_retry_deadline_does_not_abort_a_slow_download(
     """Regression: eight owners on one link needed seconds per block and gave up, so the store sent all data eight times."""
     monkeypatch.setattr("keelfs.client.group.holdings._RETRYING_S", 0.001)
     owner, reader = await scene.group(1, 0)
-    entered, get = threading.Event(), owner.holdings._gets[0]  # noqa: SLF001
+    entered, get = threading.Event(), owner.holdings._gets[0]
     monkeypatch.setattr(owner.holdings, "_gets", [lambda key: (entered.set(), thawed.wait(60), get(key))[2]])
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(entered.is_set)
@@ -300,7 +300,7 @@ async def test_a_cancelled_read_leaks_no_connection_or_memory(scene: Scene, monk
     """A thread is receiving the block, so the socket must stay open until that thread returns."""
     monkeypatch.setattr("keelfs.client.group.channel._STEP_S", 60)
     owner, reader = await scene.group(1, 0)
-    steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()  # noqa: SLF001
+    steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()
     monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *args: (steps.append(channel), advance(channel, *args))[1])
 
     async def send_header_only(channel: MemberChannel, _: BlockRequest) -> None:
@@ -314,7 +314,7 @@ async def test_a_cancelled_read_leaks_no_connection_or_memory(scene: Scene, monk
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(lambda: steps)
     reading.cancel()
-    await until(lambda: was_closed.is_set() and steps[0]._sock.fileno() == -1)  # noqa: SLF001
+    await until(lambda: was_closed.is_set() and steps[0]._sock.fileno() == -1)
     assert not reader.memory.used
 
 

@@ -119,7 +119,7 @@ async def test_a_replayed_request_is_rejected(scene: Scene) -> None:
     requests, start = intercept(owner), HELLO_BYTES + PROOF_BYTES
     async with proxy(owner, up=lambda at, data: data + data[max(start - at, 0) :]) as (entry, _):
         await reader.peers.ask(entry, PING)
-        await until(lambda: requests and not owner._listener._members, "the owner to close the connection")  # noqa: SLF001
+        await until(lambda: requests and not owner._listener._members, "the owner to close the connection")
     assert requests == [PING]
 
 

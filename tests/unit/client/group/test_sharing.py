@@ -108,7 +108,7 @@ async def test_a_reader_connects_to_each_new_owner_before_it_reads(scene: Scene)
     reader.peers.connect_ahead()
     [second] = await scene.group(1)
     keys = {first.membership.key, second.membership.key}
-    await until(lambda: {key for key, idle in reader.peers._idle.items() if idle} == keys)  # noqa: SLF001
+    await until(lambda: {key for key, idle in reader.peers._idle.items() if idle} == keys)
     assert [request.op for request in requests] == [MemberOp.PING]
 
 

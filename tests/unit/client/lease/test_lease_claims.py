@@ -26,7 +26,7 @@ async def test_a_create_waits_for_a_claim_without_blocking_other_files_then_gets
         await both.one.sync()
         async with both.away():
             await both.one.write("d/lock", flags=os.O_EXCL)
-            both.harness.server.leader_state.leases._revoke(both.one.meta.session_id, EVERYTHING)  # noqa: SLF001
+            both.harness.server.leader_state.leases._revoke(both.one.meta.session_id, EVERYTHING)
             create_task = asyncio.create_task(both.two.write("d/lock", flags=os.O_EXCL))
             await until(lambda: both.two.meta.session.postponed)
             assert await both.two.read("file") == b"data"
@@ -73,13 +73,13 @@ async def test_only_idle_leases_are_returned(tmp_path: Path, monkeypatch: pytest
         for path in ("idle", "busy"):
             await both.one.mkdir(path)
             await both.one.write(f"{path}/f", b"old")
-        leased_directories._idle_check.reset(0)  # noqa: SLF001
+        leased_directories._idle_check.reset(0)
         await until(lambda: leased_directories.state.idle)
         await both.one.write("busy/f", b"new")
-        leased_directories._idle_check.reset(0)  # noqa: SLF001
+        leased_directories._idle_check.reset(0)
         await until(lambda: len(leases) == 1 and leased_directories.state.idle)
         assert await both.one.holds("busy")
-        leased_directories._idle_check.reset(0)  # noqa: SLF001
+        leased_directories._idle_check.reset(0)
         await until(lambda: not len(leases))
         await both.two.write("idle/f", b"theirs")
         assert await both.one.read("idle/f") == b"theirs"

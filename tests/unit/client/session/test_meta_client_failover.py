@@ -328,7 +328,7 @@ async def test_an_idle_client_does_not_probe_other_nodes(nodes: list[FakeMeta]) 
         await client.change(mkdir())
         for _ in range(3 * STALL_TICKS):
             clock.advance(TICK_S)
-            assert not client.receiver._probing.is_busy  # noqa: SLF001
+            assert not client.receiver._probing.is_busy
     finally:
         await client.close()
 

@@ -54,7 +54,7 @@ async def test_an_eof_round_stays_open_while_a_retried_read_waits_for_its_next_p
     assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
     ends.begin_wait(NODE, pid)
     for _ in range(3):
-        await ends._rounds[NODE].next_poll  # noqa: SLF001
+        await ends._rounds[NODE].next_poll
     assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
     await until(lambda: not ends.is_deferred(NODE))
 

@@ -351,7 +351,7 @@ async def test_a_concurrent_write_interrupts_a_read_that_would_report_a_new_eof(
     """After the write, the kernel would ignore the new end of file, and show zeros up to the old one."""
     ino, read_result = 5, asyncio.get_running_loop().create_future()
     kernel.toy.read, kernel.toy.write = Mock(return_value=read_result), Mock(return_value=5)  # type: ignore[method-assign]
-    kernel.driver._notifier.ends.changed(ino, 1 << 20)  # noqa: SLF001
+    kernel.driver._notifier.ends.changed(ino, 1 << 20)
     unique = await kernel.submit(Opcode.READ, ino, struct.pack("<QQIIQII", 1, 8192, 4096, 0, 0, 0, 0))
     other = (Opcode.WRITE, ino, struct.pack("<QQIIQII", 1, 0, 5, 0, 0, 0, 0) + b"hello") if is_written else (Opcode.STATFS,)
     assert (await kernel.ask(*other))[0] == 0
@@ -361,7 +361,7 @@ async def test_a_concurrent_write_interrupts_a_read_that_would_report_a_new_eof(
 
 @pytest.mark.parametrize("opcode", [Opcode.READ, Opcode.GETATTR])
 async def test_a_request_overtaken_by_a_change_is_retried_once(kernel: FakeKernel, opcode: Opcode) -> None:
-    notifier, is_read = kernel.driver._notifier, opcode == Opcode.READ  # noqa: SLF001
+    notifier, is_read = kernel.driver._notifier, opcode == Opcode.READ
     result = [b"data"] if is_read else await result_of(kernel.toy.getattr(ROOT, None))
     calls = Mock(side_effect=(answers := [asyncio.get_running_loop().create_future() for _ in range(2)]))
     setattr(kernel.toy, "read" if is_read else "getattr", calls)
@@ -394,7 +394,7 @@ async def test_a_request_overtaken_by_a_change_is_retried_once(kernel: FakeKerne
 async def test_a_cache_filling_request_and_its_reply_each_rearm_the_invalidation(
     kernel: FakeKernel, opcode: Opcode, body: bytes, result: object
 ) -> None:
-    invalid, answer = kernel.driver._invalid, asyncio.get_running_loop().create_future()  # noqa: SLF001
+    invalid, answer = kernel.driver._invalid, asyncio.get_running_loop().create_future()
     setattr(kernel.toy, opcode.name.lower().removesuffix("plus"), call := Mock(return_value=answer))
 
     def invalidate_twice() -> list[bool]:

@@ -145,10 +145,10 @@ def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path
         giving, control, spare = (
             stack.enter_context(descriptors.listen(tmp_path / name)) for name in ("holder", "control", "mounter")
         )
-        holder._fd, holder._listeners = 0, [giving, control]  # noqa: SLF001
+        holder._fd, holder._listeners = 0, [giving, control]
         stack.enter_context(descriptors.connect(tmp_path / socket_name, 60))
         stack.enter_context(mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "no descriptors")))
         began_s = time.monotonic()
-        holder._wait(0)  # noqa: SLF001
-        mounter._send_fd_if_requested(spare, 0, 0)  # noqa: SLF001
+        holder._wait(0)
+        mounter._send_fd_if_requested(spare, 0, 0)
         assert time.monotonic() - began_s >= descriptors.ACCEPT_PAUSE_S

@@ -70,7 +70,7 @@ def allocated() -> int:
     mallinfo = ctypes.CDLL(None).mallinfo2
     mallinfo.restype = _Heap
     heap = mallinfo()
-    return int(heap._4 + heap._7)  # noqa: SLF001
+    return int(heap._4 + heap._7)
 
 
 @pytest.fixture
@@ -364,7 +364,7 @@ async def test_a_proxy_link_limits_fields_and_its_sender_stays_below_the_limit()
 
 def test_the_webhook_limits_json_values_but_ignores_brackets_in_strings() -> None:
     long = ['\\"[{,' * 100_000, "\\"]
-    assert webhook._parsed(json.dumps(long).encode()) == long  # noqa: SLF001
+    assert webhook._parsed(json.dumps(long).encode()) == long
     for many in (["\\", *[[]] * 100_000], [""] * 200_000):
         with pytest.raises(ValueError, match="too many"):
-            webhook._parsed(json.dumps(many).encode())  # noqa: SLF001
+            webhook._parsed(json.dumps(many).encode())

@@ -39,7 +39,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 def log_of(site: Site) -> Any:
     assert site.server.leader_state is not None
-    return site.server.leader_state.writes._replicator  # noqa: SLF001
+    return site.server.leader_state.writes._replicator
 
 
 async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,7 +130,7 @@ async def test_a_retry_that_the_guard_refuses_gets_the_outcome_of_the_original(s
     else:
         await eve.until(lambda: len(eve.order) == 3)
         new_ino = ino_of(await admin.lookup(b"new", home))
-        assert [ino_of(answer) for answer in eve._answers.values()] == [new_ino] * 3  # noqa: SLF001
+        assert [ino_of(answer) for answer in eve._answers.values()] == [new_ino] * 3
     assert (await admin.lookup(b"new")).errno == errno.ENOENT
     assert (stream.in_flight, share.writes) == (0, 0)
 

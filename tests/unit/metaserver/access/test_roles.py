@@ -230,7 +230,7 @@ async def test_concurrent_calls_are_limited_per_identity(site):
 async def test_the_gate_forgets_an_identity_without_running_calls(site):
     async with admin_connection(site.client("mount")) as call:
         await call.ok("Changelog.Stat")
-    await until(lambda: not site.server.ports._gate._running)  # noqa: SLF001
+    await until(lambda: not site.server.ports._gate._running)
 
 
 async def test_a_node_catches_up_before_denying_and_serves_status_without_a_quorum(site, monkeypatch):

@@ -118,7 +118,7 @@ async def test_a_full_delete_queue_blocks_only_writers_that_delete_no_objects(
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
     queue = [PendingDeletion(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
-    monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (deletion for deletion in queue if deletion.slice > after))  # noqa: SLF001
+    monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (deletion for deletion in queue if deletion.slice > after))
     for _ in range(10):
         deletes.announce(())
 

@@ -1,7 +1,5 @@
 """Clients that hold up others: readers that do not acknowledge, costly changes, and requests that stall the leader."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 import asyncio

@@ -1,6 +1,5 @@
 """Clients without a certificate at the admin port: what a token allows, and the limits on unauthenticated clients."""
 
-# ruff: noqa: SLF001
 from __future__ import annotations
 
 import asyncio

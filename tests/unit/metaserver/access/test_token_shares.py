@@ -1,7 +1,5 @@
 """The tokens of one identity get fair shares of its limits, and the memory of connections is bounded."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 import asyncio

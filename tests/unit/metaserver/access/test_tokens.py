@@ -351,7 +351,7 @@ async def test_a_token_revocation_takes_effect_when_the_log_is_full(holder: Hold
     site, revoked_peer = holder.site, await holder.attach(token)
     async with admin_connection(site.client("team")) as team, admin_connection(site.admin) as admin:
         with monkeypatch.context() as patched:
-            log = site.server.leader_state.writes._replicator  # noqa: SLF001
+            log = site.server.leader_state.writes._replicator
             patched.setattr(log, "submit", lambda _payload, _hint, done: call_soon(done, log_full))
             assert "could not be saved" in (await team("Admin.RevokeToken", token=token)).text
             assert (await revoked_peer.ending())[1] == "denied"

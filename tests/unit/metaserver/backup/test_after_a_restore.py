@@ -109,7 +109,7 @@ async def test_repeating_an_interrupted_keelfs_up_sets_up_backups(
     up = supervisor.Supervisor(Mock(), None, print)
     async with serving(tmp_path / "data", volume=False) as site:
         await site.make_volume(store=bucket.store.url)
-        await ask(site, lambda client: up._require_volume(client, "", {}))  # noqa: SLF001
+        await ask(site, lambda client: up._require_volume(client, "", {}))
         assert (await ask(site, lambda client: client.backup_settings())).store == bucket.store.url
 
 

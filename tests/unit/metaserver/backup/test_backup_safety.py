@@ -182,7 +182,7 @@ async def test_a_server_and_its_disk_clone_do_not_keep_writing_the_same_timeline
     async with bucket.served(tmp_path / "data") as site:
         await fill(bucket, site, 1)
     clone_disk(tmp_path / "data", tmp_path / "copy")
-    upload = Archiver._upload  # noqa: SLF001
+    upload = Archiver._upload
     monkeypatch.setattr(Archiver, "_upload", upload_nothing)  # so that the copy lacks nothing that the store has
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: archiver(site).timeline, "the original to continue its timeline")
@@ -240,7 +240,7 @@ async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Pat
         ahead = changelog_pb2.ArchivedSegment(digest=b"its successor's", batches=[{"last": after + 100}])
         bucket.archive.add_segment(timeline.base, after, ahead)
         Fault(monkeypatch, "put", "/log/")  # after a failure, the archiver reads its position again
-        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)  # noqa: SLF001
+        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)
         await peer.create(b"file-2")
         await until(lambda: "another node leads" in archiver(site).error or len(bucket.archive.timelines(1)) > 1)
         assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
@@ -265,7 +265,7 @@ async def test_an_unlisted_backup_snapshot_is_ignored_and_then_deleted(bucket: B
         newest_backup = leader.newest(volume)
         # A leader leaves such a snapshot behind if it stops before it has listed the backup.
         create = ops.CreateSnapshot(volume.root, b"backup-29990101T000000Z_2", ops.ROOT, b"/", catalog.Scope.BACKUP)
-        async with leader._lock:  # noqa: SLF001 - no round may delete it yet
+        async with leader._lock:
             assert not (await site.server.leader_state.writes.call(create)).errno
             assert (len(snapshots(site)), leader.newest(volume)) == (2, newest_backup)
         await until(lambda: len(snapshots(site)) < 2, "the snapshot to be deleted")
@@ -406,7 +406,7 @@ async def test_a_rehearsal_reports_a_fatal_bucket_policy_but_only_damage_adds_a_
         rehearsal, [first] = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent), bucket.archive.bases()
         assert (rehearsal.errors, rehearsal.is_damaged) == ([expiry.text], False)
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, expiry.text, "", needs_base=False))
-        assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])  # noqa: SLF001
+        assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])
         bucket.file(f"parts/{first.path}/0").unlink()
         assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).is_damaged
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", "", needs_base=True))

@@ -112,7 +112,7 @@ class Job:
         """Skip time, and wake the leader's tasks, whose timers are real. Return when all unused objects are deleted."""
         await self.peer.send(pb.ClientFrame(acked_seq=self.peer.seq))
         self.clock.skipped_s += hours * HOUR_S - 30
-        assert await self.leader.volume_backups._round([self.volume]) == {}  # noqa: SLF001
+        assert await self.leader.volume_backups._round([self.volume]) == {}
         self.leader.background.sweeper.allow()
         await until(lambda: not sweep.has_work(self.state, self.volume.id, self.leader.writes.now_ns), "the sweeper")
         await until(lambda: not list(reads.orphans(self.state)), "the reaper")
@@ -218,7 +218,7 @@ async def test_a_backup_keeps_and_restores_only_live_files(
     if is_damaged:
         job.bucket.file(f"volumes/*/{name}_*").write_bytes(b"rot")
     archive, url = source.OpenedArchive(job.bucket.archive, job.bucket.store.url), f"keel://{job.site.listen}/copy"
-    await asyncio.to_thread(backup._restore_volume, archive, "vol", name, 0, url, job.site.admin)  # noqa: SLF001
+    await asyncio.to_thread(backup._restore_volume, archive, "vol", name, 0, url, job.site.admin)
     assert "has no trash" in capsys.readouterr().err
     copy = walk(job.state, reads.getattr(job.state, reads.volume_by_name(job.state, "copy").root))
     assert {path: inode.nlink for path, inode in copy} == {

@@ -97,7 +97,7 @@ def test_a_command_tries_other_nodes_after_a_stale_referral(monkeypatch: pytest.
         if node == "current:4":
             return admin_pb2.Volume(name="new")
         group, nodes = (1, ("behind:1",)) if node == "behind:4" else (2, ("behind:4", "current:4"))
-        raise admin_client._Referred(group, nodes)  # noqa: SLF001
+        raise admin_client._Referred(group, nodes)
 
     monkeypatch.setattr(AdminClient, "_call_once", call_node)
     monkeypatch.setattr(admin_client, "time", clock)

@@ -45,7 +45,7 @@ class Site:
 
     def at_inspection(self, when, action):
         """Run `action` around each inspection of a checkpoint. `when` is "before" or "after"."""
-        inspect = Expirer._inspect  # noqa: SLF001
+        inspect = Expirer._inspect
 
         async def with_action(*arguments):
             if when == "before":
@@ -104,7 +104,7 @@ async def test_a_logged_but_unapplied_change_cancels_a_checkpoints_removal(site)
 
     site.at_inspection("after", change)
     pass_task = asyncio.create_task(site.run())
-    await until(lambda: site.leader.writes._draining or len(site.log.pending) > 1)  # noqa: SLF001
+    await until(lambda: site.leader.writes._draining or len(site.log.pending) > 1)
     site.log.heal()
     assert await pass_task == (0, {"changed": 1})
 

@@ -127,7 +127,7 @@ async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both,
         await both.one.mkdir(path)
     await both.one.take("d/c3/sub")
     leader, sub = both.harness.server.leader_state, await both.one.ino("d/c3/sub")
-    inspect, observations = expiry.Expirer._inspect, []  # noqa: SLF001
+    inspect, observations = expiry.Expirer._inspect, []
 
     async def observed(*arguments):
         observations.append(leader.leases.get(sub) is not None)
@@ -143,7 +143,7 @@ async def test_a_cached_open_of_one_shard_cancels_a_checkpoints_removal(both):
     ino, is_open = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
     await both.two.read("d/c1/sub/g")
     await until(lambda: not is_open(ino))
-    both.two.fs.cache.late_holds._after_s = 3600  # noqa: SLF001
+    both.two.fs.cache.late_holds._after_s = 3600
     await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
     assert not is_open(ino)
     assert await run(both.harness) == (0, {"open": 1})
@@ -197,7 +197,7 @@ async def test_a_policy_skips_files_whose_leaseholder_is_unreachable(both, only_
         others = [await both.one.ino(path) for path in ("", "d", "d/c1", "d/c2")]
         await state.leases.await_recalls(state.leases.conflicting_recalls(0, others))
     async with both.away():
-        state.leases._revoke(lease.session, recalls.EVERYTHING)  # noqa: SLF001
+        state.leases._revoke(lease.session, recalls.EVERYTHING)
         await state.background.policies.run_now(lease.volume, {top})
         assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1}
 

@@ -88,7 +88,7 @@ async def test_a_retry_waits_until_no_mount_shows_the_old_state(site: Site, meta
     site.server.leader_state.sessions.get(slow.attached.session).stream.lease_ends_s += 3600
     first = meta.Create("a/d/f", request_id="1")
     await slow.until(lambda: slow.notes)
-    [change] = site.server.leader_state.tables.acknowledgements._changes.values()  # noqa: SLF001
+    [change] = site.server.leader_state.tables.acknowledgements._changes.values()
     await meta.Rename("a", new_path="moved")  # the retry now fails during path lookup, where nothing delays it
     retry = meta.Create("a/d/f", request_id="1")
     await until(lambda: len(change.answers) == 2 or retry.done())
@@ -122,7 +122,7 @@ async def test_a_retry_gets_eagain_while_the_log_is_full_and_its_first_outcome_l
     first = await meta.MkDir("d", request_id="1")
     log_full, call_soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(site.server._replicator, "submit", lambda _payload, _hint, done: call_soon(done, log_full))  # noqa: SLF001
+        patched.setattr(site.server._replicator, "submit", lambda _payload, _hint, done: call_soon(done, log_full))
         assert "no space" in (await refused(meta.MkDir("d", request_id="1"), errno.EAGAIN)).details()
     assert await meta.MkDir("d", request_id="1") == first
 
@@ -180,7 +180,7 @@ async def test_a_name_replaced_during_a_call_gives_eagain_and_not_enoent(
     await site.admin.make_volume("no-trash", trash_days=0)
     for name in ("current", "next"):
         await meta.Symlink(name, "no-trash", target=name)
-    lookup, replacements = User._lookup, ["next"]  # noqa: SLF001
+    lookup, replacements = User._lookup, ["next"]
 
     async def look_up_and_replace(*arguments):
         attr = await lookup(*arguments)

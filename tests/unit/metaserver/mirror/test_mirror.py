@@ -288,7 +288,7 @@ async def test_the_new_owner_retries_its_follow_request_to_a_starting_mirror(tmp
         async def call_while_starting(self, method, *arguments):
             if method != "Follow" or refusals:
                 return await call(self, method, *arguments)
-            with mock.patch.object(other_mirror.server._leadership, "opened_s", None):  # noqa: SLF001
+            with mock.patch.object(other_mirror.server._leadership, "opened_s", None):
                 try:
                     return await call(self, method, *arguments)
                 except CallFailed as error:
@@ -303,7 +303,7 @@ async def test_the_new_owner_retries_its_follow_request_to_a_starting_mirror(tmp
 
 async def test_a_promotion_whose_result_comes_late_is_not_reported_as_failed(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
-        answer = Writes._answer  # noqa: SLF001
+        answer = Writes._answer
         monkeypatch.setattr(Writes, "_answer", lambda *args: asyncio.get_running_loop().call_later(0.2, answer, *args))
         assert (await promote(copy, force=True)).epoch == 1
 

@@ -29,8 +29,8 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     async with grown_cluster(tmp_path_factory.mktemp("clients")) as nodes:
         cluster = Site(nodes, "clients")
         await cluster.leader.harness.make_volume(cluster.volume)
-        index = cluster.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
-        await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")  # noqa: SLF001
+        index = cluster.leader.server.leader_state._resources.store.index_applied
+        await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")
         yield cluster
 
 
@@ -61,4 +61,4 @@ def stat_root(meta: MetaClient) -> asyncio.Future[pb.Response]:
 
 
 def state_at(proxy: Node) -> Any:
-    return proxy.server._leadership.proxy_state  # noqa: SLF001
+    return proxy.server._leadership.proxy_state

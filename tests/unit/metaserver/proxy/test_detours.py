@@ -72,7 +72,7 @@ async def test_a_detour_resumes_a_session_and_relays_the_refusal_of_a_new_one(si
         await stat_root(meta)
         monkeypatch.setattr(dialer, "open_stream", refused_at_leader)
         meta.connector.reconnect("the test")
-        await until(lambda: str(meta.dialer._current) != site.leader.listen, "a detour")  # noqa: SLF001
+        await until(lambda: str(meta.dialer._current) != site.leader.listen, "a detour")
         await stat_root(meta)
         assert (meta.session_id, meta.dialer.is_proxied) == (session, has_proxies)
     for preferred in ("auto", site.followers[0].listen):
@@ -86,7 +86,7 @@ async def test_a_follower_relays_changes_streams_and_errors(site: Site) -> None:
         assert (await asyncio.to_thread(admin.mark_digest)).index
         assert (await asyncio.to_thread(admin.members, at_leader=True)).name == site.leader.name
         assert (await asyncio.to_thread(admin.members)).name == site.followers[0].name
-        assert await asyncio.to_thread(list, admin._pieces("Dump", admin_pb2.DumpRequest(volume=site.volume)))  # noqa: SLF001
+        assert await asyncio.to_thread(list, admin._pieces("Dump", admin_pb2.DumpRequest(volume=site.volume)))
         with pytest.raises(ClientError) as refusal:
             await asyncio.to_thread(admin.set_volume, "missing", "{}")
         assert refusal.value.errno == errno.ENOENT
@@ -123,7 +123,7 @@ async def test_a_relayed_stream_that_loses_its_rights_ends_but_its_connection_st
     site: Site, monkeypatch, loser: str
 ) -> None:
     """All calls that a follower relays share one connection."""
-    reviewed, review = [], gate.Gate._review  # noqa: SLF001
+    reviewed, review = [], gate.Gate._review
 
     async def recording_review(*arguments) -> None:
         await review(*arguments)
@@ -155,16 +155,16 @@ async def test_only_nodes_may_name_the_client_of_a_tunnel(site: Site) -> None:
 
 
 async def test_a_tunnel_has_the_clients_identity_and_closes_when_its_follower_is_removed(site: Site, monkeypatch) -> None:
-    port = site.followers[0].server.ports._clients  # noqa: SLF001
-    await until(lambda: not port._accepted, "earlier connections to close")  # noqa: SLF001
+    port = site.followers[0].server.ports._clients
+    await until(lambda: not port._accepted, "earlier connections to close")
     peer = await site.followers[0].harness.stranger().attach(site.volume, detour=True)
     assert not (await peer.create(b"tunnelled")).errno
     session = site.leader.server.leader_state.sessions.get(peer.attached.session)
     assert session.permit.caller.identity == "admin"
-    assert port._accepted == 2, "both sockets count for the limit of descriptors"  # noqa: SLF001
+    assert port._accepted == 2, "both sockets count for the limit of descriptors"
     monkeypatch.setattr(site.leader.server.policy, "own_nodes", tuple)
     await peer.send(pb.ClientFrame(renew=True))
-    await until(lambda: session.stream is None and not port._accepted, "the tunnel to end")  # noqa: SLF001
+    await until(lambda: session.stream is None and not port._accepted, "the tunnel to end")
 
 
 @pytest.mark.parametrize("reads_again", [True, False])
@@ -176,8 +176,8 @@ async def test_a_tunnel_applies_backpressure_while_its_receiver_is_blocked(monke
     sending, inward, outward = [
         (await loop.create_connection(asyncio.Protocol, sock=end))[0] for end in (sender, entrance, outlet)
     ]
-    inward.set_protocol(tunnel._Side(inward, outward))  # noqa: SLF001
-    outward.set_protocol(tunnel._Side(outward, inward))  # noqa: SLF001
+    inward.set_protocol(tunnel._Side(inward, outward))
+    outward.set_protocol(tunnel._Side(outward, inward))
     with receiver, contextlib.closing(sending):
         sending.write(data)
         if reads_again:
@@ -193,7 +193,7 @@ async def test_a_tunnel_applies_backpressure_while_its_receiver_is_blocked(monke
 async def test_a_tunnel_aborts_a_side_that_is_stuck_in_closing(monkeypatch) -> None:
     monkeypatch.setattr(tunnel, "LINGER_S", 0)
     stuck = Mock(is_closing=lambda: True)
-    tunnel._Side(Mock(), stuck).connection_lost(None)  # noqa: SLF001
+    tunnel._Side(Mock(), stuck).connection_lost(None)
     await until(lambda: stuck.abort.called, "the abort")
 
 
@@ -216,7 +216,7 @@ async def test_a_mirror_forwards_a_session_despite_a_fault_of_the_leaders_port(s
             await leader_may_answer.wait()
         return await connect(host, port, tls)
 
-    assert other_cluster._DIRECT_S < forwarded_sessions._ATTACH_S / 3 / 2, "no time is left for a tunnel"  # noqa: SLF001
+    assert other_cluster._DIRECT_S < forwarded_sessions._ATTACH_S / 3 / 2, "no time is left for a tunnel"
     monkeypatch.setattr(ClientStream, "connect", faulty_connect)
     monkeypatch.setattr(other_cluster, "open_channel", relay.open_channel)  # all admin ports answer
     attach = pb.Attach(volume=site.volume, acknowledges=True, relayed=True, protocol=wire.PROTOCOL)

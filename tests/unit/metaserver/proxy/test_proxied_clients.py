@@ -48,7 +48,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
     async with client(site, site.followers[0], "auto") as meta:
         assert str(meta.dialer.current) == site.leader.listen
-    assert not any(node.server._leadership.proxy_state for node in site.nodes)  # noqa: SLF001
+    assert not any(node.server._leadership.proxy_state for node in site.nodes)
 
 
 async def test_a_client_warns_if_its_preferred_node_is_unknown(site: Site) -> None:
@@ -101,7 +101,7 @@ async def test_a_client_moves_to_a_better_node_and_notifies_the_old_one(site: Si
         await stat_root(meta)
         [session] = state_at(old).tables.all_sessions()
         stream = session.stream
-        meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
+        meta.dialer.placement._named = parse_address(new.listen)
         await until(lambda: str(meta.dialer.current) == new.listen, "the move")
         await stat_root(meta)
         assert (meta.session_id, stream.lease_ends_s - session.last_contact_s) == (session.id, pytest.approx(1.0))
@@ -193,7 +193,7 @@ async def test_a_resting_lease_is_renewed_before_its_next_use(site: Site, monkey
     async with resting(site, monkeypatch) as (meta, renewals):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
-        meta.receiver._tick()  # noqa: SLF001
+        meta.receiver._tick()
         assert not meta.receiver.lease.is_renewing
         waiting = asyncio.ensure_future(use(meta))
         await until(lambda: renewals, "the renewal")
@@ -229,7 +229,7 @@ async def test_a_file_opened_after_a_lease_rest_loses_its_pages_when_the_lease_l
     async with resting(site, monkeypatch) as (meta, renewals):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
-        meta.receiver._tick()  # noqa: SLF001  # begins the rest
+        meta.receiver._tick()  # begins the rest
         opening = asyncio.ensure_future(meta.check_lease())
         await until(lambda: renewals, "the renewal")
         renewals[0]()
@@ -288,7 +288,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_to_reattach_after_a_fail
         await until(lambda: session.is_vouched, "the proxy to vouch")
         session.last_contact_s -= 2 * IDLE_S
         with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
-            other.server.leader_state.sessions._slots._replaceable([session], "at its limit", True)  # noqa: SLF001
+            other.server.leader_state.sessions._slots._replaceable([session], "at its limit", True)
 
 
 async def test_the_sessions_of_a_silent_proxy_get_a_fresh_ttl(site: Site) -> None:
@@ -299,11 +299,11 @@ async def test_the_sessions_of_a_silent_proxy_get_a_fresh_ttl(site: Site) -> Non
         assert session not in state.sessions.unproxied()
         session.last_contact_s -= state.sessions.ttl_s
         for link in tuple(state.downlinks.links):
-            end = link._end  # noqa: SLF001
-            end._close_if_silent()  # noqa: SLF001
+            end = link._end
+            end._close_if_silent()
             assert link.is_open
-            end._lease_ends_s -= 2 * LEASE_S  # noqa: SLF001
-            end._close_if_silent()  # noqa: SLF001
+            end._lease_ends_s -= 2 * LEASE_S
+            end._close_if_silent()
         assert state.sessions.silent_s(session) < state.sessions.ttl_s
         assert session in state.sessions.unproxied()
 
@@ -323,10 +323,10 @@ async def test_a_deferrable_item_is_sent_in_the_frame_of_the_next_item() -> None
 async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
     sleep = AsyncMock(side_effect=asyncio.CancelledError)
     connector = Mock(_timeouts=Timeouts(review_s=30), _clock=Mock(sleep=sleep), _rng=Mock(uniform=lambda *_: 1))
-    connector._dialer.placement = placement.Placement(placement.AUTO, sessions=10 * placement.CROWD)  # noqa: SLF001
-    connector._dialer.stand_by = AsyncMock()  # noqa: SLF001
+    connector._dialer.placement = placement.Placement(placement.AUTO, sessions=10 * placement.CROWD)
+    connector._dialer.stand_by = AsyncMock()
     with pytest.raises(asyncio.CancelledError):
-        await Connector._review(connector)  # noqa: SLF001
+        await Connector._review(connector)
     sleep.assert_called_once_with(300)
 
 
@@ -381,7 +381,7 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # changes need not wait for the lease of the former proxy stream to expire
-            assert session not in state_at(proxy).stream_handler._former  # noqa: SLF001
+            assert session not in state_at(proxy).stream_handler._former
 
 
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:

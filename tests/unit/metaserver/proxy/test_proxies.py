@@ -88,7 +88,7 @@ async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
     await reader.lookup(b"f")
     await reader.send(pb.ClientFrame(renew=True, rests=True))
     await reader.until(lambda: reader.renewals)
-    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
+    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()
     [stream] = [session.stream for session in sessions if session.id == reader.attached.session]
     stream.lease_ends_s, reader.frozen = 0.0, True
     creating = asyncio.create_task(author.create(b"f"))
@@ -247,7 +247,7 @@ async def test_only_a_node_may_open_a_proxy_link(site: Site) -> None:
 async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
     proxy = site.followers[0]
     mount = await site.mount(proxy)
-    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
+    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()
     [session] = [candidate for candidate in sessions if candidate.id == mount.attached.session]
     stream = session.stream
     await mount.send(pb.ClientFrame(leaving=True))

@@ -1,7 +1,5 @@
 """Hostile mounts at proxies, and proxies that are behind or cut off."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 import asyncio

@@ -83,9 +83,9 @@ async def test_relay_hops_are_limited_and_a_clients_hop_count_is_ignored(site: S
 async def test_a_token_stays_confined_over_the_longest_route(site: Site, monkeypatch) -> None:
     first, second = site.followers
     for node, target in ((first, second), (second, first)):
-        gate = node.server.ports._gate  # noqa: SLF001
+        gate = node.server.ports._gate
 
-        def detour(method, request, grants, metadata, route=gate._route, address=target.admin):  # noqa: SLF001
+        def detour(method, request, grants, metadata, route=gate._route, address=target.admin):
             is_last = len(metadata.get(relay.HOPS_KEY, "")) == relay.HOPS_MAX - 1
             return route(method, request, grants, metadata) if is_last else relay.Route((address,))
 

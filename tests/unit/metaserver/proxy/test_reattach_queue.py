@@ -1,6 +1,5 @@
 """After a failover, a proxy makes its mounts reattach a few at a time."""
 
-# ruff: noqa: SLF001
 from __future__ import annotations
 
 import asyncio

@@ -26,7 +26,6 @@ from tests.unit.metaserver.proxy_site import Site
 
 __all__ = ["patient", "site"]  # fixtures
 
-# ruff: noqa: SLF001
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 

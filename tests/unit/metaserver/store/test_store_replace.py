@@ -412,7 +412,7 @@ def test_a_view_is_unaffected_by_later_entries_and_checkpoints(
 
 
 def test_growing_replacing_or_closing_the_store_closes_its_views(old: LayeredStore) -> None:
-    for end in (lambda: old._disk.grow(1 << 31), lambda: replace_state(old, NEW), old.close):  # noqa: SLF001
+    for end in (lambda: old._disk.grow(1 << 31), lambda: replace_state(old, NEW), old.close):
         pairs = old.view().pairs()
         next(pairs)
         end()
