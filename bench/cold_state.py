@@ -27,11 +27,11 @@ from bench.cgroups import cgroup
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.rpc.admin_client import AdminClient
 
 FILES_EACH: Final = 1000
 #: The server's own memory, which is added to the page cache's size to get the cgroup's limit.

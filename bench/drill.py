@@ -32,8 +32,8 @@ from jepsen.founding import TIMEOUT_S, add_groups, found_cluster, make_certifica
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import groups, local_plan
 from keelfs.admin.stores import backup_setup
-from keelfs.admin_client import AdminClient
 from keelfs.objects.cipher import new_key
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_client
 
 _VOLUMES: Final = ("first", "second")  # in the order of their Raft groups

@@ -27,7 +27,6 @@ import uvloop
 from bench.programs import BenchError
 from keelfs.admin.node import joining, node_directory, state_comparison
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 from keelfs.client.session.meta_client import MetaClient
@@ -43,6 +42,7 @@ from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.offline.founding import STATE_NAME
+from keelfs.rpc.admin_client import AdminClient, admin
 
 VOLUME: Final = "big"
 VALUE_BYTES: Final = 8 << 10

@@ -28,8 +28,8 @@ from bench.worst.client import Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import cluster_client
 from keelfs.base.errors import ClientError
+from keelfs.rpc.admin_client import cluster_client
 
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
 _VOLUME: Final = "bench"

@@ -24,8 +24,8 @@ from bench.cold_state import FILES_EACH, Client, server
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
 from keelfs.metaserver import copy_guard
+from keelfs.rpc.admin_client import AdminClient
 
 PURGED_MAX: Final = 100_000
 _KEELFS: Final = (sys.executable, "-m", "keelfs")

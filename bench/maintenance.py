@@ -28,8 +28,8 @@ from bench.latencies import percentiles
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 
 #: Each tool's `keelfs` arguments, and a check of its output against the number of files.
 TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {

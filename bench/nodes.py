@@ -16,13 +16,13 @@ from keelfs.admin.node import groups, joining, local_plan
 from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import JOIN_S, Supervisor
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
+from keelfs.rpc.admin_client import AdminClient
 
 LEADER = "leader"
 

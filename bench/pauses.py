@@ -26,12 +26,12 @@ from bench.questions import command_s
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalPlan
 from keelfs.admin.node.processes import stop_child
-from keelfs.admin_client import AdminClient
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_node
 
 _VOLUME: Final = "probed"

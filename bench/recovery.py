@@ -35,12 +35,12 @@ from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.stores import backup_setup
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient, admin
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config import own_certificates
 from keelfs.metaserver.backup import retention
 from keelfs.objects.cipher import new_key
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient, admin
 
 LOST_S_MAX: Final = 10.0
 #: The number of creates in flight for each load.

@@ -22,7 +22,7 @@ from bench.cold_state import server
 from bench.processes import await_idle, cpu_s, peak_bytes
 from bench.programs import BenchError, spawn, stop, wait_until
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
+from keelfs.rpc.admin_client import AdminClient
 
 #: From "Memory of a mount" in docs/reference/filesystem.md.
 MEMORY_MIB_MAX: Final = 1600

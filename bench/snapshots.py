@@ -26,7 +26,6 @@ from bench.processes import cpu_s
 from bench.programs import BenchError, is_listening, spawn, stop, wait_until
 from bench.worst.client import RequestSpec, Session, ino_of
 from keelfs.admin.node import node_directory
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 from keelfs.client.volume_url import parse_address
@@ -34,6 +33,7 @@ from keelfs.core import entry as ops
 from keelfs.core.snapshots import namespace
 from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 
 HERE: Final = Path(__file__).resolve().parents[1]
 DEPTH: Final = 8

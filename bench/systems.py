@@ -25,7 +25,7 @@ from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import cluster_client
+from keelfs.rpc.admin_client import cluster_client
 
 
 class Setup(NamedTuple):

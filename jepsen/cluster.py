@@ -34,7 +34,6 @@ from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.stores import backup_setup
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import ConnectionSecurity
@@ -45,6 +44,7 @@ from keelfs.core.cluster.moves import Phase
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.objects.cipher import new_key
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_client
 
 if TYPE_CHECKING:

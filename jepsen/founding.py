@@ -12,8 +12,8 @@ from jepsen.programs import Program, ProgramError, start_all
 from keelfs.admin.node import groups, joining
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found_new_cluster
-from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_ca, make_client, make_node
 
 TIMEOUT_S: Final = 120.0  # generous, because the machine may be busy

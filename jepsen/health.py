@@ -26,8 +26,8 @@ from jepsen.run import Plan, RunLog, Stages, run
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, Problem
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.rpc.admin_client import AdminClient
 
 LIMIT_S: Final = 120.0
 HEADER: Final = "| fault | what | verdict | seconds to name | seconds to recover |\n|---|---|---|---|---|"

@@ -19,7 +19,7 @@ from jepsen.founding import found_cluster, make_certificates
 from jepsen.programs import Program
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
-from keelfs.admin_client import AdminClient
+from keelfs.rpc.admin_client import AdminClient
 
 LIVE_JOBS: Final = 6
 _FILE_BYTES: Final = (200, 3000, 20_000) * 2

@@ -15,8 +15,8 @@ from jepsen.faults.fault import Fault, NoEffect
 from jepsen.history import FAIL, INVOKE, OK, Kind
 from jepsen.node import Node, down_marker
 from jepsen.programs import is_stopped
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.rpc.admin_client import AdminClient
 
 MOVE: Final = "move"
 #: About how long it takes to move a small volume on a busy machine. Faults strike within this time.

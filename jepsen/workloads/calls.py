@@ -20,10 +20,10 @@ from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.workload import Recorder
 from keelfs.base.errors import FsError
-from keelfs.changes import target_url
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.config.settings import settings
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.changes import target_url
 
 FILES: Final = 4
 _NAME: Final = b"user.value"

@@ -13,8 +13,8 @@ from typing import Final
 from jepsen.checkers import stream
 from jepsen.workloads.workload import Recorder
 from keelfs.base.errors import ClientError
-from keelfs.changes import Changes, Position, target_url
-from keelfs.mount_client import calls_for
+from keelfs.rpc.changes import Changes, Position, target_url
+from keelfs.rpc.mount_client import calls_for
 
 STREAM: Final = "changelog"
 _BEGIN: Final = Position(0)

@@ -19,8 +19,8 @@ from typing import Any, Final
 from jepsen.grpc_client import GrpcClient
 from jepsen.workloads import register
 from jepsen.workloads.workload import Recorder
-from keelfs.changes import target_url
 from keelfs.config.target import admin_address
+from keelfs.rpc.changes import target_url
 
 _LINKS: Final = ("link0", "link1")
 _XATTRS: Final = ("f0/user.a0", "f1/user.a0")

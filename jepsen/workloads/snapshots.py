@@ -20,7 +20,7 @@ from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
 from jepsen.workloads.workload import Recorder
 from keelfs import Volume
-from keelfs.changes import target_url
+from keelfs.rpc.changes import target_url
 
 _LIST: Final = ".snapshots"
 _CHANGES_MAX: Final = 60  # per directory

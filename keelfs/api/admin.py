@@ -19,10 +19,10 @@ from keelfs.base.errors import FsError
 from keelfs.client.volume_url import parse_address
 
 if TYPE_CHECKING:
-    from keelfs import changes
-    from keelfs.admin_client import AdminClient
     from keelfs.api.errors import AnyPath
     from keelfs.api.options import Config
+    from keelfs.rpc import changes
+    from keelfs.rpc.admin_client import AdminClient
 
 _grpc_process = 0  # the process that has used gRPC
 
@@ -76,7 +76,7 @@ def _connect(config: Config) -> AdminClient:
     if _grpc_process not in (0, os.getpid()):
         raise FsError(errno.EOPNOTSUPP, "gRPC does not work after a fork; make this call in the parent, or use spawn")
     _grpc_process = os.getpid()
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
     tls = config.access.tls
     return AdminClient(_addresses(config), tls=None if tls is None else tls.files, insecure=config.access.insecure)
@@ -122,7 +122,7 @@ class Watch:
 
     def _open(self, config: Config, path: bytes, after: str | None) -> None:
         client = self._client = _connect(config)
-        from keelfs.changes import Changes, Position
+        from keelfs.rpc.changes import Changes, Position
 
         def follow_nodes() -> None:
             client.addresses = _addresses(config)

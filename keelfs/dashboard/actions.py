@@ -13,7 +13,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_large_size
@@ -22,6 +21,7 @@ from keelfs.core.access.grant import Role
 from keelfs.dashboard.snapshots import AdminDirectory
 from keelfs.dashboard.visit import FormFields, Visit, place_text, url
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 #: To restore a tree, the whole trash has to be read.
 RESTORE_INODES_MAX: Final = 100_000

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from keelfs.admin_client import AdminClient
-from keelfs.changes import Change, Position
 from keelfs.protos import changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
+from keelfs.rpc.changes import Change, Position
 
 SHOWN_MAX: Final = 50
 SEARCH_S: Final = 0.5

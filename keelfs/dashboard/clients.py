@@ -11,10 +11,10 @@ from typing import Final
 
 from keelfs.admin.node import all_groups
 from keelfs.admin.node.cluster_view import DEADLINE_S
-from keelfs.admin_client import AdminClient
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos import admin_pb2
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
+from keelfs.rpc.admin_client import AdminClient
 
 _TIMEOUT_S: Final = 10.0
 _GROUPS_S: Final = 5.0

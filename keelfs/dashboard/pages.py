@@ -14,7 +14,6 @@ from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.changes import Position
 from keelfs.core.access.grant import Role, components
 from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
@@ -22,6 +21,7 @@ from keelfs.dashboard.answers import is_refusal, is_unreachable
 from keelfs.dashboard.kubernetes import kubernetes, kubernetes_info
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2, admin_pb2
+from keelfs.rpc.changes import Position
 
 #: The variables of a template.
 TemplateContext = dict[str, Any]

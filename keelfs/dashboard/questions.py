@@ -11,13 +11,13 @@ from typing import Any, Concatenate, Final, TypeVar
 from keelfs.admin.node import cluster_view, mirror_health
 from keelfs.admin.node.all_groups import Gathered
 from keelfs.admin.node.group_activity import Leaders
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
 from keelfs.dashboard import change_search, snapshots, usage
 from keelfs.dashboard.answers import Question, is_refusal
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 T = TypeVar("T")
 

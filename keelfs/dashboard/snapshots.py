@@ -9,12 +9,12 @@ import sys
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple, TypeVar
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client import snapshot_diff
 from keelfs.client.snapshots import SnapshotDetails, Snapshots
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 
 T = TypeVar("T")
 

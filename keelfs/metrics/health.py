@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import NODE_NOTES, Level, ProblemKind
-from keelfs.admin_client import AdminClient
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, in_daemon_thread
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metrics.metric import Metric, MetricGroup
+from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from keelfs.metaserver.config import ServerConfig

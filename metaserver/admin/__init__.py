@@ -3,7 +3,7 @@
 1. its messages and its `rpc` in protos/admin.proto (`make protos`);
 2. a row of RULES in call_rules.py, which says who may make it; if the dashboard does, also VISITS or ACTIONS there;
 3. a method of AdminService in admin_service.py, decorated with `answering` (base_service.py);
-4. a method of AdminClient in keelfs/admin_client.py;
+4. a method of AdminClient in keelfs/rpc/admin_client.py;
 5. a row of EXPECTED in tests/unit/metaserver/access/test_roles.py, and one of WORST in bench/worst/table.py.
 
 A call that changes the state proposes an operation, as SetVolume does (docs/ARCHITECTURE.md, "Adding an operation").

@@ -11,13 +11,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import keelfs
-from keelfs import changes
 from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.dump import dump_file, volume_load
 from keelfs.admin.node import group_directory, image_download, local_plan, node_directory, node_settings
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.volume import formatting
-from keelfs.admin_client import AdminClient
 from keelfs.api.runner import runner
 from keelfs.base.forked import silent
 from keelfs.metaserver import copy_guard
@@ -32,6 +30,8 @@ from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import HardStateFile
 from keelfs.raft.peer.peer_book import KnownDisk, PeerBook
+from keelfs.rpc import changes
+from keelfs.rpc.admin_client import AdminClient
 from tests.formats.objects import PAYLOAD
 from tests.kit.servers.stream_peer import serving
 

@@ -19,7 +19,6 @@ from keelfs.admin.volume.cloning import CloneResult
 from keelfs.admin.volume.compaction import CompactionReport
 from keelfs.base.console import fields_of
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
-from keelfs.changes import Change
 from keelfs.cli.command_table import COMMANDS as TABLE
 from keelfs.cli.command_table import CommandEntry
 from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume
@@ -34,6 +33,7 @@ from keelfs.metaserver.settings import fill
 from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos.attr_layout import ATTR_BYTES
+from keelfs.rpc.changes import Change
 from keelfs.tls.certificates import make_ca
 from tests.command_reference import COMMANDS, PAGE, options, page
 from tests.kit.operating_docs import DOCS, codes, documented, section, tables

@@ -15,12 +15,12 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from keelfs import admin_client
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, policy_pb2
+from keelfs.rpc import admin_client
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.waiting import wait_for
 

@@ -1,4 +1,4 @@
-"""keelfs.changes: a stream continues at its exact position after any failure."""
+"""keelfs.rpc.changes: a stream continues at its exact position after any failure."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs import changes
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.changes import Changes, Position
 from keelfs.protos import changelog_pb2
+from keelfs.rpc import changes
+from keelfs.rpc.changes import Changes, Position
 
 
 class Node:

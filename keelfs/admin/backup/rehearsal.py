@@ -25,7 +25,6 @@ from keelfs.admin.backup.source import describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, MetadataView
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import reads
@@ -42,6 +41,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects import policies
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, admin
 
 _DIGEST_S: Final = 600.0  # for each range of keys
 _NAMED_MAX: Final = 5

@@ -6,7 +6,6 @@ import contextlib
 from typing import Final
 
 from keelfs.admin.backup.source import backups, last_writer
-from keelfs.admin_client import admin
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import second_text
@@ -14,6 +13,7 @@ from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
+from keelfs.rpc.admin_client import admin
 
 _ADMIN_TIMEOUT_S: Final = 3.0
 

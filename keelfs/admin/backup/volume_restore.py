@@ -21,7 +21,6 @@ from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import LoadResult
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.volume.formatting import find_volume
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
@@ -42,6 +41,7 @@ from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
+from keelfs.rpc.admin_client import AdminClient
 
 
 class RestoredVolume(NamedTuple):

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.patience import call_with_retries
 from keelfs.core.inode import junctions
@@ -27,6 +26,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
 from keelfs.protos.dump_pb2 import Batch, End, Header
+from keelfs.rpc.admin_client import AdminClient
 
 RETRY_TIMEOUT_S: Final = 60.0
 

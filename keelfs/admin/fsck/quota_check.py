@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from keelfs.admin.fsck.source import LiveCluster
 from keelfs.admin.fsck.temporary_files import TemporaryFiles
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import Processes, Progress, silent
 from keelfs.core import keys
 from keelfs.core.invariants import State, accounts, volumes
+from keelfs.rpc.admin_client import AdminClient, admin
 
 #: The number of the invariant in `volumes` that covers a volume's usage.
 _LEDGER_INVARIANT: Final = 14

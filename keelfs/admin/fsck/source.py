@@ -43,10 +43,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
-    from keelfs.admin_client import AdminClient
     from keelfs.base.forked import Progress
     from keelfs.core.txn import ReadTxn
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 
 _COMPARE_S: Final = 600.0  # timeout for each range of keys

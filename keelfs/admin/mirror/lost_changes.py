@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.changes import Change, Changes, Position
 from keelfs.protos import changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
+from keelfs.rpc.changes import Change, Changes, Position
 
 #: Operations that change no user's files: sessions, mirrors, and the cleanup of earlier removals.
 _IGNORED_OPS: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})

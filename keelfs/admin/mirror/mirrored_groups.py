@@ -18,7 +18,7 @@ from keelfs.protos import changelog_pb2
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
     GroupStatuses = Mapping[int, changelog_pb2.MirrorStatusReply | ClientError]
 

@@ -26,7 +26,6 @@ from keelfs.admin.node import group_directory, groups, local_plan, node_director
 from keelfs.admin.node.image_download import download
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import mirror_store, store_owner
-from keelfs.admin_client import AdminClient
 from keelfs.base import link_guard
 from keelfs.base.console import command, say
 from keelfs.base.directory_syncs import sync_directory
@@ -44,6 +43,7 @@ from keelfs.objects.object_store import store_errors
 from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
+from keelfs.rpc.admin_client import AdminClient
 
 #: Opens a client for a cluster, given its comma-separated admin addresses.
 Connect = Callable[[str], AbstractContextManager[AdminClient]]

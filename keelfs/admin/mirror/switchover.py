@@ -24,7 +24,6 @@ from keelfs.admin.mirror import mirrored_groups
 from keelfs.admin.node import groups
 from keelfs.admin.stores import backup_setup, census, mirror_store, moving, store_owner
 from keelfs.admin.stores.mirror_copying import CopyCounts, MirrorCopier
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -36,6 +35,7 @@ from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 _POLL_S: Final = 0.2
 

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.protocol.volume_lists import all_volumes, joined_volumes
+from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -19,8 +19,8 @@ from keelfs.protos.user_loads import busiest, load_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 MOVE: Final = "group-busy"  # the cause of the hint
 #: CPU use as a fraction of a core. A group is much busier than another if it uses at least BUSY, and twice as much as the

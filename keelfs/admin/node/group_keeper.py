@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.admin.node import group_directory, group_rules, joining, node_directory
-from keelfs.admin_client import AdminClient
 from keelfs.base.background import PYTHON
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
@@ -32,6 +31,7 @@ from keelfs.metaserver.groups import mirror_nodes
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.offline.founding import STATE_NAME
+from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

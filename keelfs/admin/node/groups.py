@@ -22,8 +22,8 @@ from keelfs.metaserver.groups.addresses import shifted
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 _POLL_S: Final = 0.2
 _REPORT_S: Final = 10.0

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from keelfs.admin.node.node_settings import NodeSettings
-    from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 PROMOTION_LAG_MAX: Final = 1000  # the largest lag, in entries, at which promotion is requested; the leader decides
 MEMBER_VISIBLE_S: Final = 2.0  # how long the responding node may take to learn of a new member

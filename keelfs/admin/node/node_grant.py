@@ -10,7 +10,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import NODE, Grant, Role
 
 if TYPE_CHECKING:
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
 
 def add(source: AdminClient, node: str) -> None:

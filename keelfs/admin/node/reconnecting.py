@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from keelfs.admin.node.cluster_view import ClusterView
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
     Connect = Callable[[str], AbstractContextManager[AdminClient]]
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final, TypeVar
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.rpc.admin_client import AdminClient
 
 T = TypeVar("T")
 

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-    from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 
 @dataclass(frozen=True, slots=True)

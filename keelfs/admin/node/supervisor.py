@@ -26,7 +26,6 @@ from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found_new_cluster, is_node
 from keelfs.admin.node.processes import interrupt, stop_child, stop_holders
 from keelfs.admin.volume.formatting import TRASH_DAYS, find_volume, set_up_volume
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
@@ -39,6 +38,7 @@ from keelfs.config import own_certificates
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos.referral import PORTS
+from keelfs.rpc.admin_client import AdminClient, admin
 
 LEADER_S: Final = 30.0
 JOIN_S: Final = 60.0

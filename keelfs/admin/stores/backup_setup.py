@@ -10,7 +10,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
@@ -21,6 +20,7 @@ from keelfs.config.settings import settings
 from keelfs.objects.cipher import new_key
 from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 
 def key_file(key_name: str) -> Path:

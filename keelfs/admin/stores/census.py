@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 
 class Census(NamedTuple):

@@ -20,9 +20,9 @@ from keelfs.objects.volume_settings import VolumeSettings
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from keelfs.admin_client import AdminClient
     from keelfs.base.forked import Processes
     from keelfs.protos import admin_pb2
+    from keelfs.rpc.admin_client import AdminClient
 
 FAILED: Final = ("garbage collection ended early", "Run it again to continue.")
 _PARTS_MAX: Final = 256

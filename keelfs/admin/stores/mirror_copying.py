@@ -45,7 +45,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from keelfs.admin.stores import census, mirror_store
 from keelfs.admin.stores.garbage import LeakedFile, collect_needed
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
@@ -63,6 +62,7 @@ from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreE
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 #: Slices per pass; the next scan finds the rest.
 SLICES_MAX: Final = 500_000

@@ -17,7 +17,6 @@ from typing import Final
 
 from keelfs.admin.stores import store_owner
 from keelfs.admin.stores.store_owner import Sameness
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -26,6 +25,7 @@ from keelfs.objects import ownership, policies
 from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 NOTE: Final = "keelfs-mirror"
 _LISTS: Final = "keelfs-mirror.prefixes/"

@@ -31,7 +31,6 @@ from keelfs.admin.stores import backup_setup, mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin.stores.store_owner import Sameness
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -45,6 +44,7 @@ from keelfs.objects.stores import make_store, open_store
 from keelfs.objects.tiered_store import has_block
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import activity_pb2, admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 #: A mount commits written data within 5 s. The move waits longer than that, so that step 4 refuses no ordinary write.
 SETTLE_S: Final = 10.0

@@ -23,7 +23,6 @@ from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
@@ -37,6 +36,7 @@ from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, admin
 
 _ASK_S: Final = 3.0
 _LOOPBACK: Final = ("127.", "localhost", "[::1]")

@@ -26,8 +26,8 @@ from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import TARGET
 from keelfs.core.inode.protection import Losses
 from keelfs.core.snapshots.numbering import is_live
-from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.mount_client import mount_for
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import CommandSession

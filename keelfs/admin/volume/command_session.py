@@ -13,8 +13,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import settings_for
-from keelfs.mount_client import MountChannel, mount_for
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.mount_client import MountChannel, mount_for
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import CommandSession

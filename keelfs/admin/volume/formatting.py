@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from keelfs.admin.stores import backup_setup, mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.config.settings import settings as site_settings
@@ -33,6 +32,7 @@ from keelfs.objects.object_store import (
 from keelfs.objects.stores import is_local, make_store, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 #: Default number of days for which a new volume keeps removed files.
 TRASH_DAYS: Final = 1

@@ -20,9 +20,9 @@ from keelfs.client.session.terms import own_cred
 from keelfs.config.target import volume_path
 from keelfs.core.model import NAME_MAX, RENAME_RESTORE
 from keelfs.core.tree import trash_names
-from keelfs.mount_client import mount_for
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.mount_client import mount_for
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import CommandSession

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.cluster.moves import Phase
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 
 _POLL_S: Final = 0.1
 _REPORT_S: Final = 5.0

@@ -17,7 +17,7 @@ from keelfs.protos import admin_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
 MOVES_PER_REQUEST: Final = 1000
 _DIR: Final = 0o040000

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, cluster_client
 from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -27,6 +26,7 @@ from keelfs.config.settings import override
 from keelfs.config.target import names_volume, volume_of
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, cluster_client
 
 if TYPE_CHECKING:
     from keelfs.admin.backup.rehearsal import RehearsalReport

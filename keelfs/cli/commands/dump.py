@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin.dump import dump_file
-from keelfs.admin_client import cluster_client
 from keelfs.base.console import command, emit_fields, emit_json, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -20,6 +19,7 @@ from keelfs.cli.commands.loaded_data import report_detached, require_data, warn_
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
+from keelfs.rpc.admin_client import cluster_client
 
 
 def dump(

@@ -18,7 +18,7 @@ def evict(
     admin_at: AdminOption = "",
 ) -> None:
     """Expire a mount's session now, so that other clients stop waiting for its locks and leases."""
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, _ = volume_path(target)
     with cluster_client(str(url), admin_at, target) as client:

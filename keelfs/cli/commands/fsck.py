@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keelfs.admin_client import AdminClient, admin, cluster_client
 from keelfs.base import grpc_engine
 from keelfs.base.console import emit_json, fail, fail_by_bug, say, show
 from keelfs.base.errors import ClientError
@@ -27,6 +26,7 @@ from keelfs.cli.commands.shared_options import GroupOption, ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import cross_junctions, is_path, located, mount_of
+from keelfs.rpc.admin_client import AdminClient, admin, cluster_client
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin_client import cluster_client
 from keelfs.base import grpc_engine
 from keelfs.base.console import emit_fields, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
@@ -26,14 +25,15 @@ from keelfs.cli.commands.shared_options import ResumeOption
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.rpc.admin_client import cluster_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from keelfs.admin_client import AdminClient
     from keelfs.objects.garbage import GarbageReport, NeededSlices, ObjectCount
     from keelfs.objects.object_store import ObjectStore
     from keelfs.protos.admin_pb2 import SlicesInUsePiece, Volume
+    from keelfs.rpc.admin_client import AdminClient
 
 _MEANING = {
     "live": "used by a file, a snapshot or a backup",

@@ -18,7 +18,6 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin.node import all_groups, revoking
-from keelfs.admin_client import AdminClient, cluster_client
 from keelfs.base.console import emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -34,6 +33,7 @@ from keelfs.config.target import is_path, volume_path
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, Role
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, cluster_client
 
 NameArgument = Annotated[str, typer.Argument(help="Name in the client's certificate; node:NAME for a node of a mirror.")]
 TargetArgument = Annotated[

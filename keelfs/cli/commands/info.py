@@ -22,11 +22,11 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import MountTableEntry, cross_junctions, inode_at, located, require_mount, volume_path
 from keelfs.core.inode.junctions import INODE
 from keelfs.core.inode.use_pages import UNKNOWN_DAY
-from keelfs.mount_client import MountCalls, calls_for
 from keelfs.objects.slices import ZEROS
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
+from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _INO_MAX = (1 << 64) - 1
 _INO_DIGITS_MAX = 100

@@ -17,11 +17,11 @@ from keelfs.base.wording import counted
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import located, located_name, require_mount, volume_path
-from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
+from keelfs.rpc.mount_client import calls_for
 
 if TYPE_CHECKING:
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
 _LISTED_MAX = 5
 
@@ -48,7 +48,7 @@ def attach(
             f"{volume} is not the name of a volume; give the name, and then the directory: keelfs volume attach data mnt/data"
         )
         raise ClientError(message, exit_code=ExitCode.USAGE)
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, path = _junction_at(target)
     with cluster_client(str(url), admin_at, target) as client:
@@ -62,7 +62,7 @@ def attach(
 
 def detach(target: _PlaceArgument, admin_at: AdminOption = "") -> None:
     """Turn a junction into an empty directory. The attached volume keeps its files."""
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, path = _junction_at(target)
     with cluster_client(str(url), admin_at, target) as client:

@@ -10,7 +10,6 @@ from typing import Annotated
 import typer
 
 from keelfs.admin.node import revoking
-from keelfs.admin_client import cluster_client
 from keelfs.base.background import start_in_background
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
@@ -25,6 +24,7 @@ from keelfs.objects.cipher import new_key
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource, key_id
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.rpc.admin_client import cluster_client
 
 
 def create(

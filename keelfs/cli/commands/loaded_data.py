@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import command, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.rpc.admin_client import admin, cluster_client
 
 if TYPE_CHECKING:
     from keelfs.admin.fsck.findings import Findings

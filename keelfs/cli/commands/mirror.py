@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin.node.problems import Level
-from keelfs.admin_client import cluster_client
 from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -27,12 +26,13 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerAr
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
 from keelfs.protos import changelog_pb2
+from keelfs.rpc.admin_client import cluster_client
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from keelfs.admin.node.node_settings import NodeSettings
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
 LOST_SHOWN = 20
 AdoptOption = Annotated[

@@ -298,7 +298,7 @@ def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
     except ForeignObjects as foreign:
         # Imported late, because mounts otherwise need no gRPC.
         from keelfs.admin.stores.store_owner import take_ownership_at
-        from keelfs.admin_client import cluster_client
+        from keelfs.rpc.admin_client import cluster_client
 
         with cluster_client(str(config.url), "") as client:
             try:

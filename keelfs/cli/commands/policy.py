@@ -21,9 +21,9 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import volume_path
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle import rules
-from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import policy_pb2
+from keelfs.rpc.mount_client import calls_for
 
 _EXAMPLES: Final = 10
 _DELAY_SHOWN_S: Final = 3600
@@ -91,7 +91,7 @@ def list_policies(target: _PathArgument = ".", admin_at: AdminOption = "", as_js
 
 def run_policies(target: _PathArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Run the policies at and below a directory now, and wait for them."""
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
     with cluster_client(str(url), admin_at, target) as client:
@@ -160,7 +160,7 @@ def policy_text(words: list[str]) -> str:
 
 def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, as_json: bool) -> None:
     """Preview the policy `text`, and then set it. An empty `text` removes the policy."""
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, policy=text, files_max=None if dry_run else _EXAMPLES)

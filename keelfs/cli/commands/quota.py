@@ -21,8 +21,8 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.settings import user_snapshots
-from keelfs.mount_client import MountCalls, calls_for, location_for
 from keelfs.protos import admin_pb2, text_names
+from keelfs.rpc.mount_client import MountCalls, calls_for, location_for
 
 #: The uid or gid under which the default limits of users and groups are stored.
 DEFAULT_ACCOUNT: Final = 2**32 - 1
@@ -210,7 +210,7 @@ def unset_quota(
 
 
 def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_json: bool) -> None:
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     with cluster_client(target, admin_at) as client:
         quota = client.set_quota(request)
@@ -286,8 +286,8 @@ def check_quotas(
 ) -> None:
     """Recount all usage and compare it with the accounts. The volume may be in use. Exit code 3: an account is wrong."""
     from keelfs.admin.fsck.quota_check import recount
-    from keelfs.admin_client import cluster_client
     from keelfs.base.terminal import byte_progress
+    from keelfs.rpc.admin_client import cluster_client
 
     with cluster_client(target, admin_at) as client:
         report = recount(client, byte_progress)

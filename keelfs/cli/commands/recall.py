@@ -14,8 +14,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.config.target import volume_path
-from keelfs.mount_client import calls_for
 from keelfs.protos import admin_pb2
+from keelfs.rpc.mount_client import calls_for
 
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 60.0

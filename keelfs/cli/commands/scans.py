@@ -27,8 +27,8 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of, volume_path
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS, OUTSIDE_BUCKET, BucketPart
 from keelfs.core.snapshots.numbering import split
-from keelfs.mount_client import calls_for
 from keelfs.protos import scan_pb2
+from keelfs.rpc.mount_client import calls_for
 
 _LISTED_MAX: Final = 10
 _MEANINGS: Final = {

@@ -26,8 +26,8 @@ from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshots import COUNTS, SnapshotDetails, Snapshots
 from keelfs.config.target import link_advice, volume_path
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
-from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.mount_client import MountCalls, calls_for
 
 T = TypeVar("T")
 

@@ -16,7 +16,6 @@ from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.health import HealthVerdict, judge, summary
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import VolumeProtection
-from keelfs.admin_client import admin
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -25,6 +24,7 @@ from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import admin
 from keelfs.tls.certificate_expiry import date
 
 _REFUSALS_SHOWN = 10

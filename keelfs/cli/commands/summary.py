@@ -14,8 +14,8 @@ from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption
 from keelfs.config.target import located, place_of, volume_path
 from keelfs.core.model import DIRECTORY_TYPE
-from keelfs.mount_client import calls_for, location_for
 from keelfs.protos import admin_pb2
+from keelfs.rpc.mount_client import calls_for, location_for
 
 TYPES: Final = {
     1: "fifo",

@@ -12,7 +12,6 @@ from typing import Annotated, Any, Final
 import typer
 
 from keelfs.admin.node import revoking
-from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import emit_fields, emit_json, say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
@@ -33,6 +32,7 @@ from keelfs.dashboard.logins import TTL, sign_login
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.caller import Token
 from keelfs.metaserver.access.policy import Denied, covering_grant
+from keelfs.rpc.admin_client import admin, cluster_client
 from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 

@@ -23,9 +23,9 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import cross_junctions, link_advice, located, located_name, require_mount, settings_for, volume_path
 from keelfs.core.inode.protection import Losses
-from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
+from keelfs.rpc.mount_client import mount_for
 
 EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
@@ -80,7 +80,7 @@ def remove(
 
 
 def _remove_at_once(target: str, admin_at: str, *, skip_trash: bool, wait: bool) -> admin_pb2.RemoveTreeReply:
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
     with cluster_client(str(url), admin_at, target) as client:
@@ -187,7 +187,7 @@ def _why_missing(view: TrashView, target: str) -> str:
 def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
     """Open the whole trash for an administrator, or only the caller's own files for other users."""
     if mount_for(target, admin_at, takes_token=True) is None and settings_for(target).token() is None:
-        from keelfs.admin_client import cluster_client  # slow to import
+        from keelfs.rpc.admin_client import cluster_client  # slow to import
 
         try:
             client = stack.enter_context(cluster_client(str(url), admin_at, target))

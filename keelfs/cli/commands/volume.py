@@ -12,7 +12,6 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, admin, cluster_client
 from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -36,6 +35,7 @@ from keelfs.core.settings import prices_in
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, admin, cluster_client
 
 #: Headings in `--help`.
 _LIMITS, _LAYOUT = "Limits", "Layout (cannot be changed later)"

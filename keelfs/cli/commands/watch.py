@@ -19,13 +19,13 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.base.wording import size_text, time_text
-from keelfs.changes import Change, Changes, Position, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
 from keelfs.config.target import names_volume, server_admin_addresses
-from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
+from keelfs.rpc.changes import Change, Changes, Position, target_url
+from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
 
@@ -86,13 +86,13 @@ def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
 def _client(target: str, admin_at: str) -> FileCalls:
     if names_volume(target):
         return calls_for(target, admin_at)
-    from keelfs.admin_client import client_for  # slow to import
+    from keelfs.rpc.admin_client import client_for  # slow to import
 
     return client_for(server_admin_addresses(target, admin_at))
 
 
 def _has_groups(server: str, admin_at: str) -> bool:
-    from keelfs.admin_client import cluster_client  # slow to import
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     with contextlib.suppress(ClientError), cluster_client(server, admin_at) as client:  # the watch itself reports errors
         return bool(client.groups())

@@ -12,11 +12,11 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin.node.health import judge
-from keelfs.admin_client import AdminClient, client_for
 from keelfs.base.console import fields_of
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import activity_pb2, admin_pb2
+from keelfs.rpc.admin_client import AdminClient, client_for
 
 _LEADER_TIMEOUT_S: Final = 10.0
 _ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the screen

@@ -28,7 +28,7 @@ UNREACHABLE: Final = PREFIX + b"unreachable"
 REQUEST_PIECE_BYTES: Final = 120  # a name has at most 255 bytes
 REPLY_PIECE_BYTES: Final = 60_000  # a value has at most 64 KiB
 
-#: The errors that have a special meaning. keelfs/mount_client.py has their messages.
+#: The errors that have a special meaning. keelfs/rpc/mount_client.py has their messages.
 NOT_YET: Final = errno.EAGAIN
 NO_CHANNEL: Final = errno.ECONNRESET  # it was idle for too long, or another process has taken the mount over
 TOO_MANY: Final = errno.EUSERS

@@ -21,9 +21,9 @@ from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import MARK
 
 if TYPE_CHECKING:
-    from keelfs.admin_client import AdminClient
     from keelfs.csi.secret import Secret
     from keelfs.protos import csi_pb2 as csi
+    from keelfs.rpc.admin_client import AdminClient
 
 #: The maximum number of directory entries that one search reads below a grant's directory.
 ENTRIES_MAX: Final = 10_000

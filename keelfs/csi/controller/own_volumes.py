@@ -31,9 +31,9 @@ from keelfs.objects.volume_settings import VolumeSettings
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.admin_client import AdminClient
     from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.secret import Secret
+    from keelfs.rpc.admin_client import AdminClient
 
 _log = get_logger(__name__)
 

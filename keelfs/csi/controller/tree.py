@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from grpc import StatusCode
 
-from keelfs.admin_client import AdminClient
 from keelfs.api.protection import report
 from keelfs.base.errors import ClientError, FsError, Refusal, ignoring
 from keelfs.base.exit_codes import ExitCode
@@ -31,6 +30,7 @@ from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.csi.serving import CsiError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Iterator

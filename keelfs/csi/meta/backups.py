@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import backup_setup
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
@@ -29,6 +28,7 @@ from keelfs.objects.cipher import new_key
 from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.objects.object_store import store_errors
 from keelfs.objects.stores import open_store
+from keelfs.rpc.admin_client import AdminClient
 
 SECRET: Final = "keelfs-recovery"
 KEY: Final = "recovery.key"

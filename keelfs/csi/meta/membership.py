@@ -16,12 +16,12 @@ from pathlib import Path
 
 from keelfs.admin.node import joining, node_directory
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin_client import AdminClient
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.csi.meta import addresses, backups
+from keelfs.rpc.admin_client import AdminClient
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from typing import Any, Final
 from keelfs.admin.node.groups import add_up_to
 from keelfs.admin.stores import store_owner
 from keelfs.admin.volume import formatting
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.patience import call_with_retries
@@ -27,6 +26,7 @@ from keelfs.csi import api, secret
 from keelfs.csi.meta import addresses, backups, issuing
 from keelfs.metaserver.backup.archive import FOLDER
 from keelfs.objects.object_store import ObjectStoreError
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import CertificateError
 
 RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py

@@ -45,12 +45,12 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin.node.problems import Level
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
+from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.needs import require
 from tests.kit.real.zygote import zygote
 from tests.kit.waiting import DEADLINE_S, wait_for

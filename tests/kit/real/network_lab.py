@@ -15,8 +15,8 @@ from types import TracebackType
 
 from jepsen.network import CLIENT, Lab
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
-from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.real.cluster import Cluster, Process
 from tests.kit.real.tcp_proxy import Proxy
 

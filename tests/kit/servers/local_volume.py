@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keelfs.admin.stores.store_owner import take_ownership_at
-from keelfs.admin_client import AdminClient
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.stream_peer import serving
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from keelfs.admin.node.free_ports import free_ports
-from keelfs.admin_client import AdminClient
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
@@ -20,6 +19,7 @@ from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR
 from keelfs.protos.referral import PORTS
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_missing
 from tests.kit.servers.granted import Site, secured
 from tests.kit.waiting import until

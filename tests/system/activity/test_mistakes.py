@@ -9,9 +9,9 @@ import pytest
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules import mount
 from keelfs.admin.doctor.scope import scope_of
-from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.rpc.admin_client import client_for
 from keelfs.tls.certificates import make_client
 from tests.kit.real.cluster import authority_in, keelfs
 

@@ -97,7 +97,7 @@ def test_quota_set_warns_if_the_limit_is_too_small_for_exclusive_leases(
 ) -> None:
     quota, volume = admin_pb2.Quota(kind=kind, limits=limits), admin_pb2.Volume(settings_json="{}")
     client: Any = SimpleNamespace(set_quota=lambda _: quota, volume=lambda _: volume)
-    monkeypatch.setattr("keelfs.admin_client.cluster_client", lambda *_: contextlib.nullcontext(client))
+    monkeypatch.setattr("keelfs.rpc.admin_client.cluster_client", lambda *_: contextlib.nullcontext(client))
     result = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
     assert (result.exit_code, "exclusive leases" in result.stderr) == (0, warns)
 

@@ -27,9 +27,9 @@ from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.operations import FATTR_SIZE
 from keelfs.config.target import MountTableEntry, place_of, require_mount, volume_of
 from keelfs.metaserver.session import admin_calls
-from keelfs.mount_client import MountChannel
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.mount_client import MountChannel
 from tests.kit import trees
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.user_commands import keelfs_as

@@ -20,11 +20,11 @@ from typing import Any
 import grpc
 import pytest
 
-from keelfs import changes
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from keelfs.protos.framing import MAGIC, framed
+from keelfs.rpc import changes
 from keelfs.tls.certificates import describe
 from keelfs.tls.contexts import TlsFiles, client_context, pem_bytes
 from tests.kit.real.cluster import VOLUME, Cluster, Process

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.dump import dump_file
-from keelfs.admin_client import AdminClient
-from keelfs.changes import Changes, Position
+from keelfs.rpc.admin_client import AdminClient
+from keelfs.rpc.changes import Changes, Position
 from tests.kit.real.cluster import VOLUME, Cluster
 
 pytestmark = pytest.mark.full

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin_client import admin
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
+from keelfs.rpc.admin_client import admin
 from tests.kit.real.cluster import VOLUME, Cluster, Process, reach_through
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.waiting import let_pass, wait_for

@@ -16,7 +16,7 @@ import pytest
 
 from keelfs.admin.mirror.switchover import Switchover
 from keelfs.admin.stores import moving
-from keelfs.admin_client import AdminClient
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.real.cluster import Cluster, frozen, keelfs
 from tests.kit.real.sites import await_copy, without
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for

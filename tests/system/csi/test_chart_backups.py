@@ -19,7 +19,6 @@ from keelfs.admin.node import joining, node_directory
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.groups import await_nodes
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.csi import secret
@@ -27,6 +26,7 @@ from keelfs.csi.meta import addresses, backups, issuing, membership, setup
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.csi.stored_api import StoredApi, stored_api
 from tests.kit.real.cluster import Process, keelfs
 from tests.kit.waiting import DEADLINE_S

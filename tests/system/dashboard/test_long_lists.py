@@ -11,10 +11,10 @@ import pytest
 
 from bench.sessions.reports import host_of
 from keelfs.admin.volume.trash_view import WholeTrash
-from keelfs.admin_client import cluster_client
 from keelfs.config import own_certificates
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.activity_pb2 import MountsRequest
+from keelfs.rpc.admin_client import cluster_client
 from tests.kit.real.cluster import VOLUME, Cluster, Process, connect
 from tests.kit.real.many_sessions import many_sessions
 from tests.kit.real.served_dashboard import Visitor, dashboard, token_of

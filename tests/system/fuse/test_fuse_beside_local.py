@@ -31,9 +31,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from jepsen.grpc_client import GrpcClient
-from keelfs.admin_client import AdminClient
 from keelfs.core.inode.permission import without_suid
 from keelfs.protos.meta_service_pb2 import Caller
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit import acl_text
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME, Cluster

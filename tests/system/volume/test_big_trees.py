@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin_client import admin
 from keelfs.base.errors import ClientError
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import server_admin_addresses
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import admin
 from tests.kit.real.cluster import Cluster, connect, keelfs
 from tests.kit.real.many_files import PER_DIRECTORY, make_files
 from tests.kit.real.offline import violations

@@ -16,13 +16,13 @@ import pytest
 
 from keelfs.admin.dump import dump_file
 from keelfs.admin.dump.volume_load import load
-from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config.target import server_admin_addresses
 from keelfs.metaserver.replica.tree_dump import BATCH_NODES
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_pb2 import Batch
+from keelfs.rpc.admin_client import client_for
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.trees import fill

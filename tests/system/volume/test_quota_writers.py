@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import pytest
 
-from keelfs.admin_client import AdminClient, client_for
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import server_admin_addresses
 from keelfs.core.entry import QUOTA_USER
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import AdminClient, client_for
 from tests.kit.forks import Fork
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.users import ALICE, as_user, become

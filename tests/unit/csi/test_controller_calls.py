@@ -15,7 +15,6 @@ import pytest
 from grpc import StatusCode as Code
 
 from keelfs import __version__
-from keelfs.admin_client import AdminClient
 from keelfs.csi import names
 from keelfs.csi.controller import own_volumes, volumes
 from keelfs.csi.controller.service import Controller
@@ -24,6 +23,7 @@ from keelfs.csi.controller.tree import ControllerTree
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, outcome, reading, scene_in, source
 from tests.kit.waiting import until
 

@@ -22,7 +22,6 @@ from uvicorn.server import ServerState
 
 from keelfs import web_server
 from keelfs.admin.node import cluster_view
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, questions
@@ -30,6 +29,7 @@ from keelfs.dashboard.answers import AnswerCache, CostLimiter, Question
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.visit import FormFields
 from keelfs.protos import changelog_pb2
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.fake_admin import FakeCluster, admin_of
 from tests.kit.waiting import until
 

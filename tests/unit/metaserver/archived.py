@@ -17,7 +17,6 @@ from keelfs.admin.backup import cluster_restore
 from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.backup.source import OpenedArchive
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
 from keelfs.core import reads
 from keelfs.core.entry import SLICE_IDS
@@ -29,6 +28,7 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import DEADLINE_S, until
 

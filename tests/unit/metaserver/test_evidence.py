@@ -17,7 +17,6 @@ import pytest
 from keelfs.admin.node import bucket_keys, cluster_view, health
 from keelfs.admin.node.bucket_keys import BucketKeys, _Bucket
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import admin
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
@@ -29,6 +28,7 @@ from keelfs.objects import ownership
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from keelfs.raft.api import LinkCounts
+from keelfs.rpc.admin_client import admin
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until, wait_for
 

@@ -20,7 +20,6 @@ from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
 from keelfs.client.data import owner_watch
@@ -35,6 +34,7 @@ from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until

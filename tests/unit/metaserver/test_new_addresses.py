@@ -16,7 +16,6 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin.stores.store_owner import take_ownership_at
-from keelfs.admin_client import AdminClient
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.api.options import config_of
 from keelfs.base.errors import ClientError
@@ -36,6 +35,7 @@ from keelfs.raft import membership
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Addresses, Member
 from keelfs.raft.offline.founding import join_cluster
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until

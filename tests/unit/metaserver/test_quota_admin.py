@@ -10,8 +10,6 @@ from itertools import pairwise
 import grpc
 import pytest
 
-from keelfs.admin_client import AdminClient
-from keelfs.changes import Changes, Position
 from keelfs.cli.commands.quota import describe
 from keelfs.core import entry as ops
 from keelfs.core import reads
@@ -20,6 +18,8 @@ from keelfs.core.model import Limits
 from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, meta_pb2, text_names
+from keelfs.rpc.admin_client import AdminClient
+from keelfs.rpc.changes import Changes, Position
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.unit.metaserver.admin_calls import refused

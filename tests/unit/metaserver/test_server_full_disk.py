@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin_client import AdminClient
 from keelfs.cli.commands import grant
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
@@ -21,6 +20,7 @@ from keelfs.metaserver.store.errors import StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import Refused, ReplicationError
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until

@@ -22,7 +22,6 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin.node.problems import ProblemKind
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.volume_url import VolumeUrl, parse_address
 from keelfs.core.access import grant
@@ -30,6 +29,7 @@ from keelfs.core.access.grant import Role
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import activity_pb2, admin_pb2
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import describe
 
 _T = TypeVar("_T")

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from keelfs.admin_client import cluster_client
 from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.protos import admin_pb2
+from keelfs.rpc.admin_client import cluster_client
 
 if TYPE_CHECKING:
-    from keelfs.admin_client import AdminClient
+    from keelfs.rpc.admin_client import AdminClient
 
 _ALL: Final = "all"
 

@@ -8,7 +8,6 @@ from typing import Annotated, Final
 
 import typer
 
-from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -16,6 +15,7 @@ from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
 from keelfs.core.access.grant import NODE
+from keelfs.rpc.admin_client import admin, cluster_client
 
 _NEW_LEADER_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.05

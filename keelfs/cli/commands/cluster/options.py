@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import typer
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -21,6 +20,7 @@ from keelfs.client.volume_url import parse_address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
 from keelfs.core.access.grant import NODE
+from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from keelfs.admin.node.node_settings import NodeSettings

@@ -9,13 +9,13 @@ import typer
 
 from keelfs.admin.node import groups
 from keelfs.admin.node.state_comparison import Comparison, compare
-from keelfs.admin_client import AdminClient, admin, cluster_client
 from keelfs.base.console import emit_json, emit_table, fail, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.base.terminal import progress
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
+from keelfs.rpc.admin_client import AdminClient, admin, cluster_client
 
 _GRACE_S = 5.0  # lets the node's own deadline expire first, which gives a better message
 _DIFFERENCES_SHOWN: Final = 10

@@ -9,12 +9,12 @@ import pytest
 
 from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import LiveCluster
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import byte_progress
 from keelfs.core.entry import ReceiveVolume
 from keelfs.core.ops.receive_volume import Receive
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.raft_groups import groups
 
 

@@ -17,7 +17,6 @@ import pytest
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.stores.store_owner import take_ownership_at
 from keelfs.admin.volume.compaction import Start, compact
-from keelfs.admin_client import AdminClient
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.base.errors import ClientError
 from keelfs.client.data import compaction
@@ -26,6 +25,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.lifecycle import new_data
 from keelfs.objects.slices import SliceExtent
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3, place

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import FsError
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
@@ -24,6 +23,7 @@ from keelfs.metaserver.config import ServerError
 from keelfs.metrics import catalog, endpoint
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
 from keelfs.tls.certificate_expiry import REMIND_S
 from keelfs.tls.certificates import load_certificates, make_ca, make_client, renew

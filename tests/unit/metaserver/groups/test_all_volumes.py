@@ -12,12 +12,12 @@ import pytest
 from keelfs.admin.node import all_groups
 from keelfs.admin.node.groups import drain
 from keelfs.admin.volume import relocation
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands import junction
 from keelfs.metaserver.groups import departure
 from keelfs.protocol.volume_lists import joined_volumes
 from keelfs.protos.admin_pb2 import Volume
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.raft_groups import groups
 
 

@@ -17,11 +17,11 @@ from keelfs.admin.node.health import judge
 from keelfs.admin.node.mirror_health import SILENT_MAX_MS
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.volume import relocation
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.dashboard import advice
 from keelfs.metaserver.mirror.site_loss import best_cover
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply, ReportRequest
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.raft_groups import Groups, groups
 
 

@@ -19,7 +19,6 @@ import pytest
 from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access import grant as grants
@@ -30,6 +29,7 @@ from keelfs.csi.meta import setup
 from keelfs.csi.serving import serving
 from keelfs.protos import csi_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.csi.controller_scene import OWN_VOLUME, Scene
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.served_dashboard import Visitor, dashboard, options_of, token_of

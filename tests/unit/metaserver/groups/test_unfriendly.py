@@ -10,9 +10,7 @@ from unittest.mock import ANY, Mock
 
 import pytest
 
-from keelfs import admin_client
 from keelfs.admin.node.groups import drain, record
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core import invariants, keys
 from keelfs.core.access import grant_table
@@ -25,6 +23,8 @@ from keelfs.core.entry import KeyChange, Repair
 from keelfs.core.ops.repair import digest
 from keelfs.metaserver.groups import addresses, referrals
 from keelfs.protos import admin_pb2
+from keelfs.rpc import admin_client
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.granted import Site
 from tests.kit.servers.raft_groups import groups
 from tests.kit.waiting import until

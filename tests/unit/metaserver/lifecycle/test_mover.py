@@ -17,7 +17,6 @@ import pytest
 
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.stores.store_owner import take_ownership_at
-from keelfs.admin_client import AdminClient
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.core import invariants, keys
 from keelfs.core.cluster.positions import Holdings
@@ -28,6 +27,7 @@ from keelfs.objects import ownership, sharing
 from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, policy_pb2
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.real.cluster import keelfs
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.stores.fake_store import Call

@@ -11,7 +11,6 @@ import pytest
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import judge
 from keelfs.admin.volume import relocation
-from keelfs.admin_client import admin
 from keelfs.base import paced
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, reads
@@ -22,6 +21,7 @@ from keelfs.core.space import quotas
 from keelfs.metaserver.lifecycle import expiry, runner
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
+from keelfs.rpc.admin_client import admin
 from tests.kit.client.kernel_calls import answer, close
 from tests.kit.client.local_mount import USER
 from tests.kit.servers.mirrored import equal, promote, sites

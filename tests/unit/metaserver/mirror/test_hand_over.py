@@ -12,7 +12,6 @@ import pytest
 
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import judge
-from keelfs.admin_client import AdminClient
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import mirror, succession
@@ -20,6 +19,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote, sites, state_of
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until

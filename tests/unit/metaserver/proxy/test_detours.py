@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session import dialer
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
@@ -27,6 +26,7 @@ from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, link_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.referral import RELAY
+from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_client
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until

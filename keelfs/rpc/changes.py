@@ -1,6 +1,6 @@
 """The Python API of the changelog: the changes in a cluster, volume or directory, from all mounts, in order.
 
-    from keelfs.changes import watch
+    from keelfs.rpc.changes import watch
 
     with watch("/mnt/home/projects") as changes:
         for change in changes:
@@ -25,9 +25,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
-from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2, text_names
+from keelfs.rpc.mount_client import calls_for
 
 RETRY_TIMEOUT_S: Final = 60.0
 _RETRY_DELAY_S: Final = 0.3

@@ -76,7 +76,7 @@ def calls_for(target: str, admin_at: str = "") -> FileCalls:
     """Return a client for queries about a path or a URL. The caller must close it. Raises ClientError."""
     if (mount := mount_for(target, admin_at)) is not None:
         return MountCalls(mount)
-    from keelfs.admin_client import client_for  # slow to import
+    from keelfs.rpc.admin_client import client_for  # slow to import
 
     # Without the prefix "./", the name of a missing file would be parsed as a host name.
     target = target if target.startswith(SCHEME) else os.path.join(os.curdir, target)
