@@ -38,6 +38,7 @@ BASES = {
 }
 
 VAGUE = {"utils", "util", "common", "helpers", "helper", "misc"}
+#: Comments and docstrings do not count, so that these limits never discourage an explanation.
 FUNCTION_LINES_MAX = 70
 MODULE_LINES_MAX = 800
 
@@ -54,19 +55,33 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
             yield from statements(child)
 
 
+def code_lines(text: str, nodes: list[ast.AST]) -> set[int]:
+    """Return the numbers of the lines that are neither a comment nor part of a docstring."""
+    numbers = {number for number, line in enumerate(text.splitlines(), 1) if not line.lstrip().startswith("#")}
+    for node in nodes:
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            numbers.difference_update(line_range(node))
+    return numbers
+
+
+def line_range(node: ast.stmt) -> range:
+    return range(node.lineno, (node.end_lineno or node.lineno) + 1)
+
+
 def style_violations(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST]) -> Iterator[str]:
     if path.stem in VAGUE:
-        yield "name the noun it owns"
+        yield "has a vague name; name it after its subject"
     if not ast.get_docstring(tree):
-        yield "does not say what it owns"
-    if len(text.splitlines()) > MODULE_LINES_MAX:
-        yield "holds more than one noun"
+        yield "has no docstring"
+    code = code_lines(text, nodes)
+    if len(code) > MODULE_LINES_MAX:
+        yield "is too long; split it by subject"
     # wait_for loses a cancellation that coincides with the result (Python 3.11, gh-86296), so a cancelled task keeps running.
     if "asyncio.wait_for(" in text:
         yield "use asyncio.timeout"
     for node in nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
+            lines = len(code.intersection(line_range(node)))
             if lines > FUNCTION_LINES_MAX:
                 yield f"{node.name} is {lines} lines long"
 
