@@ -15,11 +15,177 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
+##@ Getting started
+
 help:            ## this list
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z0-9-]+):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
 setup: $(VENV)/.runtime        ## a ready .venv with the keelfs command
 setup-dev: $(VENV)/.dev        ## the same, and what the tests need
+
+demo: setup      ## a cluster, an ACL, a quota, a mirror and a restart; uses the Python API where it cannot mount
+	PYTHON="$(PYTHON)" .ci/setup demo
+	$(BIN)/keelfs demo
+
+# Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
+test: setup-dev ## lint, the documentation and the short test suite; it skips, and counts, the tests that this machine does not allow
+	@mkdir -p build && : >build/skips.log
+	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
+	$(MAKE) compile-tests && .ci/test --skips-to=build/skips.log; tests=$$?; wait $$!; lint=$$?; \
+	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; cat build/skips.log; exit $$((tests ? tests : lint))
+
+##@ Development
+
+check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
+	$(MAKE) -j2 -O lint test-fast
+
+lint: setup-dev  ## style, types, generated code
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-logo
+	$(BIN)/deptry keelfs fuseclient metaserver protos raft
+	$(BIN)/python -m mypy
+	$(MAKE) protos-check
+
+test-fast: setup-dev
+	.ci/test -q --durations=5 -m "not (full or needs or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
+	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
+
+# Otherwise all workers compile the tests at the same time.
+compile-tests: setup-dev
+	$(BIN)/python -m pytest --collect-only -qqq
+
+docs: setup-dev  ## the documentation site, in site/; a broken link fails it
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
+
+examples: setup-dev $(PAGES) ## run the documents' examples, and rewrite the output that has changed; PAGES=README.md selects pages; needs root
+	KEELFS_TEST_REFRESH=1 $(if $(wildcard /usr/sbin/slurmctld),KEELFS_TEST_SLURM=1) \
+	$(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
+	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) examples(page=''),examples)"
+
+protos: setup-dev ## regenerate the checked-in protobuf code
+	.ci/protos code .
+	.ci/protos stubs .
+
+protos-check: setup-dev ## the checked-in protobuf code is what the .proto files give
+	.ci/protos-check
+
+formats: setup-dev ## write the stored examples in tests/formats, for this version or RELEASE=X.Y.Z; it refuses a released one
+	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
+
+manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
+	$(BIN)/python -m tests.kubernetes manifests
+
+lock: setup-dev  ## pin the dependencies anew
+	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements/runtime.lock
+	$(COMPILE) --group build --extra dev -c requirements/runtime.lock -o requirements/dev.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements/dev.lock -o requirements/image.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements/dev.lock -o requirements/deb.lock
+	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements/protoc.lock
+
+clean:           ## remove what setup and tests made
+	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+##@ Longer tests
+
+test-full: setup-dev setup-full $(LIBRARIES)/.ready ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
+	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python .ci/test --full --part=$(or $(PART),1/1) \
+	$(if $(RERUN),--rerun) $(if $(SEED),--seed=$(SEED)) $(if $(BUDGET),--budget=$(BUDGET))
+
+coverage: setup-dev ## line and branch coverage of the tests, with the programs that they start; the report is in build/coverage
+	$(BIN)/coverage erase
+	-$(BIN)/coverage run .ci/suite.py $(TESTS)
+	$(BIN)/coverage combine -q
+	$(BIN)/coverage html -q
+	$(BIN)/coverage report
+
+test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
+	KEELFS_TEST_MODE=dirsync .ci/test tests/system tests/pairs $(addprefix --ignore=tests/system/,admin/backup client csi encoding fuseclient whole)
+
+system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
+	$(BIN)/python -m tests.system.whole $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
+
+upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/kit/real/releases.py chooses the two releases
+	$(BIN)/python -m pytest -s tests/system/cluster/test_rolling_upgrade.py
+
+posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
+	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)
+
+jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
+	$(BIN)/python -m jepsen matrix short
+
+jepsen-defects: setup-dev ## clusters that are broken on purpose: every defect must be found
+	$(BIN)/python -m jepsen matrix defects
+
+jepsen-long: setup-dev ## every workload under every nemesis: hours
+	$(BIN)/python -m jepsen matrix long
+
+##@ Tests with other software
+
+clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google Cloud Storage, which they install; needs root and micromamba
+	$(BIN)/python -m pytest -m clouds tests/unit/objects tests/system/objects
+
+ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
+	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/system/ecosystem
+
+kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
+	KEELFS_TEST_NO_SKIPS=1 $(BIN)/python -m pytest tests/kubernetes
+
+slurm: setup-dev setup-slurm ## the Slurm guide and the users' page on a real Slurm, which they start; needs root and micromamba
+	KEELFS_TEST_SLURM=1 $(BIN)/python -m pytest tests/slurm
+
+packages: needs-root setup-packages deb ## the package, its guides and the playbook on four machines with systemd; needs root and Debian 12
+	KEELFS_TEST_PACKAGE=$$(realpath dist/keelfs_$(VERSION)-*.deb) $(BIN)/python -m pytest tests/packages
+
+##@ Benchmarks
+
+PEERS = --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
+bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=its program, if it is not in PATH
+	$(BIN)/python -m bench.small_files --record $(PEERS)
+
+bench-job: setup-dev ## a training job on up to 32 real mounts against JuiceFS, and on 1,000 simulated ones; updates docs/benchmarks.md
+	$(BIN)/python -m bench.job --record $(PEERS)
+
+bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
+	$(BIN)/python -m bench.io500 --record $(PEERS)
+
+bench-dlio: setup-dev $(DLIO)/.ready ## the workloads of MLPerf Storage against JuiceFS; needs Open MPI; updates docs/benchmarks.md
+	$(BIN)/python -m bench.dlio --record $(PEERS)
+
+bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/internals/measurements.md
+	$(BIN)/python -m bench.data --record $(PEERS)
+
+bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/internals/measurements.md
+	$(BIN)/python -m bench.models --record $(PEERS)
+
+bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations
+	$(BIN)/python -m bench.snapshots
+
+bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs
+	$(LIBRARIES)/bin/python -m bench.urls
+
+bench-worst: setup-dev ## the leader's longest step for the worst input of every operation
+	$(BIN)/python -m bench.worst
+
+##@ Packaging
+
+dist: deb chart image ## the sdist, the wheel, the Debian package, the Helm chart and the image, in dist/
+
+wheel: setup-dev ## the sdist, and the wheel built from it
+	$(BIN)/python -m build --no-isolation
+
+deb: wheel       ## the Debian package for this machine's distribution
+	packaging/build-deb dist/keelfs-$(VERSION)-py3-none-any.whl dist
+
+chart: setup-dev ## the Helm chart; needs helm or micromamba
+	"$$(command -v helm || $(BIN)/python -c 'from tests.kit.real.programs import helm; print(helm())')" package packaging/helm/keelfs -d dist
+
+image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
+	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
+	mkdir -p dist
+	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
+
+# Prerequisites of the targets above.
 
 setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images
@@ -53,155 +219,3 @@ $(DLIO)/.ready: bench/dlio/requirements.txt | $(VENV)/.dev
 	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check -c $< torch==2.13.0
 	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check --no-deps -r $<
 	touch $@
-
-demo: setup      ## a cluster, an ACL, a quota, a mirror and a restart; uses the Python API where it cannot mount
-	PYTHON="$(PYTHON)" .ci/setup demo
-	$(BIN)/keelfs demo
-
-lint: setup-dev  ## style, types, generated code
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-logo
-	$(BIN)/deptry keelfs fuseclient metaserver protos raft
-	$(BIN)/python -m mypy
-	$(MAKE) protos-check
-
-docs: setup-dev  ## the documentation site, in site/; a broken link fails it
-	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
-
-examples: setup-dev $(PAGES) ## run the documents' examples, and rewrite the output that has changed; PAGES=README.md selects pages; needs root
-	KEELFS_TEST_REFRESH=1 $(if $(wildcard /usr/sbin/slurmctld),KEELFS_TEST_SLURM=1) \
-	$(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
-	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) examples(page=''),examples)"
-
-check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
-	$(MAKE) -j2 -O lint test-fast
-
-test-fast: setup-dev
-	.ci/test -q --durations=5 -m "not (full or needs or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
-	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
-
-# Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
-test: setup-dev ## lint, the documentation and the short test suite; it skips, and counts, the tests that this machine does not allow
-	@mkdir -p build && : >build/skips.log
-	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
-	$(MAKE) compile-tests && .ci/test --skips-to=build/skips.log; tests=$$?; wait $$!; lint=$$?; \
-	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; cat build/skips.log; exit $$((tests ? tests : lint))
-
-test-full: setup-dev setup-full $(LIBRARIES)/.ready ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
-	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python .ci/test --full --part=$(or $(PART),1/1) \
-	$(if $(RERUN),--rerun) $(if $(SEED),--seed=$(SEED)) $(if $(BUDGET),--budget=$(BUDGET))
-
-# Otherwise all workers compile the tests at the same time.
-compile-tests: setup-dev
-	$(BIN)/python -m pytest --collect-only -qqq
-
-coverage: setup-dev ## line and branch coverage of the tests, with the programs that they start; the report is in build/coverage
-	$(BIN)/coverage erase
-	-$(BIN)/coverage run .ci/suite.py $(TESTS)
-	$(BIN)/coverage combine -q
-	$(BIN)/coverage html -q
-	$(BIN)/coverage report
-
-test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
-	KEELFS_TEST_MODE=dirsync .ci/test tests/system tests/pairs $(addprefix --ignore=tests/system/,admin/backup client csi encoding fuseclient whole)
-
-dist: deb chart image ## the sdist, the wheel, the Debian package, the Helm chart and the image, in dist/
-
-wheel: setup-dev ## the sdist, and the wheel built from it
-	$(BIN)/python -m build --no-isolation
-
-deb: wheel       ## the Debian package for this machine's distribution
-	packaging/build-deb dist/keelfs-$(VERSION)-py3-none-any.whl dist
-
-chart: setup-dev ## the Helm chart; needs helm or micromamba
-	"$$(command -v helm || $(BIN)/python -c 'from tests.kit.real.programs import helm; print(helm())')" package packaging/helm/keelfs -d dist
-
-packages: needs-root setup-packages deb ## the package, its guides and the playbook on four machines with systemd; needs root and Debian 12
-	KEELFS_TEST_PACKAGE=$$(realpath dist/keelfs_$(VERSION)-*.deb) $(BIN)/python -m pytest tests/packages
-
-system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
-	$(BIN)/python -m tests.system.whole $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
-
-image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
-	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
-	mkdir -p dist
-	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
-
-clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google Cloud Storage, which they install; needs root and micromamba
-	$(BIN)/python -m pytest -m clouds tests/unit/objects tests/system/objects
-
-kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
-	KEELFS_TEST_NO_SKIPS=1 $(BIN)/python -m pytest tests/kubernetes
-
-slurm: setup-dev setup-slurm ## the Slurm guide and the users' page on a real Slurm, which they start; needs root and micromamba
-	KEELFS_TEST_SLURM=1 $(BIN)/python -m pytest tests/slurm
-
-ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
-	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/system/ecosystem
-
-manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
-	$(BIN)/python -m tests.kubernetes manifests
-
-upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/kit/real/releases.py chooses the two releases
-	$(BIN)/python -m pytest -s tests/system/cluster/test_rolling_upgrade.py
-
-posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
-	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)
-
-PEERS = --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
-bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=its program, if it is not in PATH
-	$(BIN)/python -m bench.small_files --record $(PEERS)
-
-bench-job: setup-dev ## a training job on up to 32 real mounts against JuiceFS, and on 1,000 simulated ones; updates docs/benchmarks.md
-	$(BIN)/python -m bench.job --record $(PEERS)
-
-bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
-	$(BIN)/python -m bench.io500 --record $(PEERS)
-
-bench-dlio: setup-dev $(DLIO)/.ready ## the workloads of MLPerf Storage against JuiceFS; needs Open MPI; updates docs/benchmarks.md
-	$(BIN)/python -m bench.dlio --record $(PEERS)
-
-bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.data --record $(PEERS)
-
-bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.models --record $(PEERS)
-
-bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations
-	$(BIN)/python -m bench.snapshots
-
-bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs
-	$(LIBRARIES)/bin/python -m bench.urls
-
-bench-worst: setup-dev ## the leader's longest step for the worst input of every operation
-	$(BIN)/python -m bench.worst
-
-jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
-	$(BIN)/python -m jepsen matrix short
-
-jepsen-defects: setup-dev ## clusters that are broken on purpose: every defect must be found
-	$(BIN)/python -m jepsen matrix defects
-
-jepsen-long: setup-dev ## every workload under every nemesis: hours
-	$(BIN)/python -m jepsen matrix long
-
-protos: setup-dev ## regenerate the checked-in protobuf code
-	.ci/protos code .
-	.ci/protos stubs .
-
-protos-check: setup-dev ## the checked-in protobuf code is what the .proto files give
-	.ci/protos-check
-
-formats: setup-dev ## write the stored examples in tests/formats, for this version or RELEASE=X.Y.Z; it refuses a released one
-	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
-
-lock: setup-dev  ## pin the dependencies anew
-	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements/runtime.lock
-	$(COMPILE) --group build --extra dev -c requirements/runtime.lock -o requirements/dev.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements/dev.lock -o requirements/image.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements/dev.lock -o requirements/deb.lock
-	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements/protoc.lock
-
-clean:           ## remove what setup and tests made
-	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis
