@@ -582,9 +582,9 @@ class AdminClient(FileCalls, AccessCalls):
         """Return the members as one node sees them. With `at_leader`, try the last known leader first."""
         if at_leader and self._leader:
             with suppress(_NotHere):
-                return self._call_once(
+                return self._call_once(  # type: ignore[no-any-return]
                     self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True, relay=self._relays
-                )  # type: ignore[no-any-return]
+                )
         return self._call_node("Members", admin_pb2.MembersRequest())  # type: ignore[no-any-return]
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:

@@ -165,7 +165,7 @@ async def block_digests(scene: Scene) -> Operation:
         scene.meta.sent.append(pb.Request())
         return {number: bytes(32)}
 
-    scene.lower(sys.modules[BlockDigests.__module__], _KNOWN_BYTES_MAX=160 * BOUND)
+    scene.lower(sys.modules[BlockDigests.__module__], _CACHE_BYTES_MAX=160 * BOUND)
     scene.lower(MetaSliceService, digests=digests)
     cache = BlockDigests(scene.meta, mock.Mock(silence_s=3600))
     return lambda number: cache.of(BlockRef(number, 0, 1), FilePosition(ROOT, 0))
