@@ -45,7 +45,7 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade test runs the last release, if .ci/last-release names one
           persist-credentials: false
-      - name: Test the upgrade, and build
+      - name: Test the upgrade, and build the release
         run: sudo env "PATH=$PATH" make upgrade-test wheel chart
       - name: Check that the tag names this version
         run: test -f "dist/keelfs-${GITHUB_REF_NAME#v}.tar.gz"
@@ -85,5 +85,5 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { wanted = $2 == version; next } wanted' CHANGELOG.md > "$RUNNER_TEMP/notes.md"
-          test -s "$RUNNER_TEMP/notes.md" # the top section is no longer called Unreleased
+          test -s "$RUNNER_TEMP/notes.md" # fails if the top section is still called Unreleased
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file "$RUNNER_TEMP/notes.md" dist/*

@@ -6,7 +6,7 @@
   gather_facts: false
   any_errors_fatal: true
   vars: &shared
-    # Absolute, because `is exists` reads other paths differently from the modules that write the notes.
+    # Absolute, because `is exists` reads other paths differently from the modules that write the marker files.
     secrets: "{{ keelfs_secrets | default(inventory_dir ~ '/secrets') | expanduser | realpath }}"
     is_server: "{{ 'keelfs_servers' in group_names }}"
     is_client: "{{ 'keelfs_clients' in group_names }}"
@@ -21,12 +21,12 @@
       {{ name }}={{ value | string | to_json(ensure_ascii=false) }}
       {% endfor %}
   tasks:
-    - name: Look for the host's CA
+    - name: Check the host's CA certificate
       ansible.builtin.stat: {path: /etc/keelfs/ca.crt, follow: true}
       become: true
       register: its_ca
 
-    - name: Look for our CA
+    - name: Check the cluster's CA certificate
       ansible.builtin.stat: {path: "{{ secrets }}/ca.crt", follow: true}
       delegate_to: localhost
       run_once: true
@@ -37,13 +37,13 @@
         msg: /etc/keelfs/ca.crt is not {{ secrets }}/ca.crt. Set keelfs_secrets to the directory with this cluster's CA.
       when: its_ca.stat.exists and its_ca.stat.checksum != our_ca.stat.checksum | default('')
 
-    - name: Refuse names that other certificates have
+    - name: Refuse server names that collide with other certificates
       ansible.builtin.fail:
         msg: A server cannot be called {{ node }}. Rename it in the inventory.
       when: is_server and node is match('(ca|admin|mount-.*)$')
 
-    # systemd would call the path active, and users would write to the wrong file system.
-    - name: Refuse mountpoints that have something else
+    # systemd would report the mount unit as active, and users would write to the wrong file system.
+    - name: Refuse mountpoints that another file system uses
       ansible.builtin.shell: |
         path={{ item.path | quote }}
         if findmnt -Cno SOURCE -t noautofs -M "$path" | grep -vx 'keel://[^/]*/'{{ item.volume | quote }} ||
@@ -144,7 +144,7 @@
           register: keelfs_data
           when: is_server
 
-        # All at once: a stopped cluster answers only when most of its nodes run.
+        # Start them together, because a stopped cluster responds only once a majority is running.
         - name: Start the nodes that exist
           ansible.builtin.systemd: &started {name: "{{ unit }}", state: started, enabled: true}
           when: is_server and keelfs_data.stat.exists
@@ -155,7 +155,7 @@
           register: any_node
           changed_when: false
 
-        - name: Note that the cluster exists
+        - name: Record that the cluster exists
           ansible.builtin.copy: &noted
             dest: "{{ secrets }}/cluster-exists"
             mode: "0600"
@@ -179,7 +179,7 @@
         - (secrets ~ '/cluster-exists') is not exists
         - ansible_play_hosts_all | length == groups.keelfs_servers | length # --limit could hide the servers that have data
 
-    - name: Note that the cluster exists
+    - name: Record that the cluster exists
       ansible.builtin.copy: *noted
       delegate_to: localhost
       when: founding is changed
@@ -188,7 +188,7 @@
       become: true
       when: founding is skipped and not keelfs_data.stat.exists
       block:
-        - name: Lend the administrator's certificate
+        - name: Copy the administrator's certificate temporarily
           ansible.builtin.copy: {src: "{{ secrets }}/admin.{{ item }}", dest: /run/keelfs-join/, mode: "0600"}
           diff: false
           loop: [key, crt]
@@ -200,7 +200,7 @@
             KEELFS_TLS_CERT: /run/keelfs-join/admin.crt
             KEELFS_TLS_KEY: /run/keelfs-join/admin.key
       always:
-        - name: Take the certificate back
+        - name: Remove the administrator's certificate
           ansible.builtin.file: {path: /run/keelfs-join, state: absent}
 
     - name: Start the node
@@ -239,10 +239,10 @@
       register: newer
       changed_when: false
 
-    - name: Restart the node while all others work
+    - name: Restart the node while all others are healthy
       when: newer.stdout != ''
       block:
-        # Failing backups are no obstacle: the restart may bring the credentials that they lack.
+        # Failing backups do not block the restart, which may load the credentials that they lack.
         - &all_work
           name: Wait until all voters are healthy
           ansible.builtin.command: "{{ as_admin }} status --json {{ servers }}"
@@ -315,7 +315,7 @@
             - (secrets ~ '/' ~ client ~ '@' ~ item.volume ~ '.granted') is not exists
             - item.volume not in grants.stdout | from_json | selectattr('name', 'eq', client) | map(attribute='volume')
 
-        - name: Note the grant
+        - name: Record the grant
           ansible.builtin.copy:
             dest: "{{ secrets }}/{{ client }}@{{ item.volume }}.granted"
             mode: "0600"

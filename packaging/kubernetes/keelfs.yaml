@@ -12,10 +12,10 @@ metadata:
     app.kubernetes.io/instance: keelfs
 description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
 value: 1000000000  # the highest below the system's classes
-preemptionPolicy: Never  # or an upgrade could end applications
+preemptionPolicy: Never  # otherwise an upgrade could preempt applications
 ---
 # Source: keelfs/templates/placeholder.yaml
-# These pods get the next free slot of their node before any application, and end none.
+# These pods get their node's next free slot before any application, but never preempt one.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
@@ -28,7 +28,7 @@ value: 1000000000
 preemptionPolicy: Never
 ---
 # Source: keelfs/templates/placeholder.yaml
-# These pods get the next free slot of their node before any application, and end none.
+# These pods get their node's next free slot before any application, but never preempt one.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
@@ -110,7 +110,7 @@ metadata:
     app.kubernetes.io/instance: keelfs
 ---
 # Source: keelfs/templates/node-access.yaml
-# Mount pods have no rights.
+# Mount pods have no API permissions.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -134,7 +134,7 @@ metadata:
     app.kubernetes.io/instance: keelfs
 ---
 # Source: keelfs/templates/meta.yaml
-# For the first pod, while it has an empty disk. These are no arguments, because a rolling update replaces no pod that waits.
+# Read by the first pod while its disk is empty. Arguments would not work: a rolling update does not replace a waiting pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -354,7 +354,7 @@ subjects:
   - {kind: ServiceAccount, name: keelfs-setup, namespace: keelfs}
 ---
 # Source: keelfs/templates/meta.yaml
-# Any pod that is ready.
+# Routes to any ready pod.
 apiVersion: v1
 kind: Service
 metadata:
@@ -1128,7 +1128,7 @@ spec:
 
 ---
 # Source: keelfs/templates/setup.yaml
-# Certificates, the first volume, the driver's grant and the backups. A Job cannot be changed, so other values give another name.
+# Sets up certificates, the first volume, the driver's grant and backups. Jobs are immutable, so the name hashes the spec.
 apiVersion: batch/v1
 kind: Job
 metadata:

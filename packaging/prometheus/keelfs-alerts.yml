@@ -53,7 +53,7 @@ groups:
           summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} refuses changes, although its disks have space."
           runbook: docs/operations/runbook/read-only.md
 
-      # A voter does not work, and the others would lose their majority with one more. The current leader's count comes first, so
+      # A voter is unhealthy, and one more failure would lose the majority. The current leader's count comes first, so
       # that the short absences of a rolling restart do not add up.
       - alert: KeelFSQuorumAtRisk
         expr: |
@@ -238,7 +238,7 @@ groups:
 
       # ---- Clients
 
-      # One refusal is somebody's typing error. Repeated ones are a service that cannot start.
+      # A single denial is usually a typo. Repeated denials suggest a service that cannot start.
       - alert: KeelFSSessionsRefused
         expr: sum by (cluster, reason) (rate(keelfs_sessions_refused_total[5m])) > 0
         for: 10m
@@ -247,7 +247,7 @@ groups:
           summary: "Cluster {{ $labels.cluster }} keeps refusing mounts: {{ $labels.reason }}."
           runbook: docs/operations/runbook/sessions-refused.md
 
-      # One alert for a cluster: its certificates are often made on the same day, and all end with their CA.
+      # One alert for a cluster: its certificates are often made on the same day, and all expire with their CA.
       - alert: KeelFSCertificateExpiring
         expr: |
           max by (cluster) (cluster:keelfs_health_finding:max{kind="certificate-expiring"})
@@ -297,7 +297,7 @@ groups:
           summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} no longer keeps deleted data for one of its mirrors."
           runbook: docs/operations/runbook/mirror-lapsed.md
 
-      # Measured at the source, so it also fires if this Prometheus does not see the mirror. To have no mirror is no fault.
+      # Measured at the source, so it also fires if this Prometheus does not see the mirror. It does not fire without a mirror.
       - alert: KeelFSSiteAtRisk
         expr: |
           max by (cluster, group) (last_over_time(keelfs_health_finding{kind=~"site-at-risk|mirror-lacks-group"}[2m]))
@@ -308,7 +308,7 @@ groups:
           summary: "A mirror no longer protects cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} against the loss of its site."
           runbook: docs/operations/runbook/site-at-risk.md
 
-      # ---- All other findings that need somebody
+      # ---- All other findings that need attention
 
       - alert: KeelFSNeedsAttention
         expr: |

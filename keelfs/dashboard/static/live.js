@@ -1,4 +1,4 @@
-// Keeps a page current: loads it again, and changes only what differs. Focus, scroll position and typed text stay.
+// Keeps a page current: refetches it and patches the DOM, which preserves focus, scroll position and typed text.
 "use strict";
 
 const INTERVAL_MS = 3000;
@@ -18,33 +18,33 @@ function update(old, fresh) {
   }
   const before = [...old.childNodes];
   const after = [...fresh.childNodes];
-  after.forEach((node, at) => (before[at] ? update(before[at], node) : old.append(node)));
+  after.forEach((node, index) => (before[index] ? update(before[index], node) : old.append(node)));
   before.slice(after.length).forEach((node) => node.remove());
 }
 
-// Rows change places, so the focus follows the link's target.
+// Rows can be reordered, so restore the focus to the link with the same href.
 function show(page) {
   const target = content.contains(document.activeElement) && document.activeElement.getAttribute("href");
   update(document.getElementById("as-of"), page.getElementById("as-of") ?? document.getElementById("as-of"));
   update(content, page.getElementById("content"));
   if (target && document.activeElement.getAttribute("href") !== target) {
-    const same = content.querySelector(`a[href="${CSS.escape(target)}"]:not([tabindex])`);
-    (same ?? document.getElementById("main")).focus({ preventScroll: true });
+    const sameLink = content.querySelector(`a[href="${CSS.escape(target)}"]:not([tabindex])`);
+    (sameLink ?? document.getElementById("main")).focus({ preventScroll: true });
   }
 }
 
 function warn(text) {
-  const place = document.getElementById("link");
-  if (place.textContent !== text) place.textContent = text;
-  place.className = text && "notice down";
+  const banner = document.getElementById("link");
+  if (banner.textContent !== text) banner.textContent = text;
+  banner.className = text && "notice down";
 }
 
 const isPaused = () => sessionStorage.getItem("paused") === "yes";
-const isWanted = () => !isPaused() && !document.hidden && getSelection().type !== "Range";
+const shouldRefresh = () => !isPaused() && !document.hidden && getSelection().type !== "Range";
 
 async function refresh() {
   try {
-    if (isWanted()) {
+    if (shouldRefresh()) {
       const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
       if (response.redirected || response.status === 403) return location.reload();
@@ -59,7 +59,7 @@ async function refresh() {
   else pause.hidden = true;
 }
 
-function label() {
+function updatePauseButton() {
   pause.textContent = isPaused() ? "Resume updates" : "Pause updates";
   pause.classList.toggle("primary", isPaused());
 }
@@ -68,8 +68,8 @@ if (pause) {
   pause.hidden = false;
   pause.addEventListener("click", () => {
     sessionStorage.setItem("paused", isPaused() ? "no" : "yes");
-    label();
+    updatePauseButton();
   });
-  label();
+  updatePauseButton();
   setTimeout(refresh, INTERVAL_MS);
 }

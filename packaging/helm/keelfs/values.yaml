@@ -13,7 +13,7 @@ store:
 
 # Backups of the metadata cluster. Their key is in the Secret keelfs-recovery: keep a copy outside Kubernetes.
 backup:
-  store: ""  # another bucket than store.url; the keys in store.secret must work for both
+  store: ""  # a different bucket from store.url; the keys in store.secret must work for both
   restore: ""  # after the loss of all metadata disks: the value that `kubectl logs keelfs-meta-0 -c join` shows. It works once
 
 # Options of all pods. meta, controller, node, mount, webhook, dashboard and gateway take the same keys, for their own pods.
@@ -25,7 +25,7 @@ pods:
   env: []
   volumes: []
   volumeMounts: []
-  caBundle: ""  # a ConfigMap whose ca.crt has the authorities of the store and the proxy
+  caBundle: ""  # a ConfigMap whose ca.crt has the CA certificates of the store and the proxy
   proxy:  # for the store
     url: ""  # http://HOST:PORT
     except: []  # hosts and domains
@@ -42,12 +42,12 @@ meta:
   replicas: 3  # 1, 3 or 5
   groups: 1  # Raft groups, each a process in every pod; it can only be raised
   storage:
-    className: ""  # of local or block storage, never of KeelFS; empty: the default class
+    className: ""  # a class of local or block storage, never KeelFS; empty: the default class
     size: 20Gi
   antiAffinity: required  # preferred: pods may share a node, and then fail together
   minReadySeconds: 10  # pause between two pods in a rolling update
-  sessionTtl: 120s  # a mount pod may be gone for this long
-  deleteDelay: 30s  # to load an old dump completely, deleted data must be kept for as long
+  sessionTtl: 120s  # how long a mount pod may be down before its session expires
+  deleteDelay: 30s  # how long deleted data is kept; an older dump may not load completely
   keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
   resources:  # for each Raft group
@@ -86,28 +86,28 @@ gateway:
 # For the Prometheus Operator.
 podMonitor:
   enabled: false
-  labels: {}  # by which your Prometheus selects it
+  labels: {}  # the labels that your Prometheus selects on
   interval: 15s
   cluster: main  # the label `cluster` of all series
 
 # Who may connect to the pods. Each list has peers, as in a NetworkPolicy's `from`.
 networkPolicy:
   enabled: false
-  clients: []  # of the metadata servers, besides this namespace and the pods with sidecars
-  monitoring: []  # of the metrics; empty: anybody
-  apiServer: []  # of the webhook; empty: anybody
-  users: []  # of the gateways and the dashboard; empty: anybody
+  clients: []  # access to the metadata servers, besides this namespace and the pods with sidecars
+  monitoring: []  # access to the metrics; empty: unrestricted
+  apiServer: []  # access to the webhook; empty: unrestricted
+  users: []  # access to the gateways and the dashboard; empty: unrestricted
 
 # The first volume.
 volume:
   name: main
   dataAccess: presigned  # direct: add the keys of the bucket to the Secret keelfs-csi
-  backupInterval: 1h  # of its earlier backups; the latest state is backed up continuously
+  backupInterval: 1h  # time between earlier backups; the latest state is backed up continuously
   backups: 24
 
 certificates:
   days: 365  # a certificate is renewed when a third of this is left
-  schedule: "17 3 * * 1"  # of the CronJob that renews
+  schedule: "17 3 * * 1"  # when the renewal CronJob runs
   clients: []  # more identities; each gets the Secret keelfs-client-NAME
 
 storageClass:
@@ -148,15 +148,15 @@ mount:
   priorityClassName: keelfs-mount  # the chart creates this one. It never preempts
   mountOptions: []
   rules: []  # each with nodeLabels, and the parameters and mountOptions for such nodes
-  metrics: false  # of each mount; the metadata leader has their sums anyway
-  cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name
-  cacheClaims: []  # which `cache: pvc:...` may name
+  metrics: false  # per-mount metrics; the metadata leader always exports the totals
+  cacheDirs: [/var/cache/keelfs]  # the directories allowed in `cache: hostPath:...`
+  cacheClaims: []  # the claims allowed in `cache: pvc:...`
 
 # The CSI controller plugin. It creates, expands, snapshots and deletes volumes.
 controller:
   replicas: 2  # each sidecar elects a leader
   secretsInAllNamespaces: false  # true if a class names Secrets outside this namespace
-  checkInterval: 5m  # of the health of all claims
+  checkInterval: 5m  # time between health checks of all claims
   resources:
     requests: {cpu: 100m, memory: 128Mi}
 

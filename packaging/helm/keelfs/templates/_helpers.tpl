@@ -39,7 +39,7 @@ securityContext:
   {{- include "keelfs.restricted" . | nindent 2 }}
 {{- end }}
 
-{{/* Takes (list . "NAME"...). Gives these ports of the Raft groups after the first as JSON, such as {"admin-2": 7424}. */}}
+{{/* Takes (list . "NAME"...). Returns the named ports of the additional Raft groups as JSON, such as {"admin-2": 7424}. */}}
 {{- define "keelfs.groupPorts" -}}
 {{- $first := dict "client" 7420 "admin" 7421 "peer" 7422 "metrics" 7620 }}
 {{- $ports := dict }}

@@ -1,9 +1,9 @@
 {{/*
 Every pod gets the same options: those below `pods`, and then those of its part, such as `meta`. The workloads' templates
-hold only what is their own, and "keelfs.workload" adds the rest.
+hold only their specific fields, and "keelfs.workload" adds the rest.
 */}}
 
-{{/* Takes (list . "COMPONENT"). Gives its options as JSON, with the CA bundle, the proxy and Azure's label spelled out. */}}
+{{/* Takes (list . "COMPONENT"). Returns its options as JSON, with the CA bundle, the proxy and Azure's label spelled out. */}}
 {{- define "keelfs.options" -}}
 {{- $values := (first .).Values }}
 {{- $part := get (dict "setup" "meta" "check" "node" "s3" "gateway" "webdav" "gateway") (last .) | default (last .) }}
@@ -27,7 +27,7 @@ hold only what is their own, and "keelfs.workload" adds the rest.
 {{- if hasKey $options.serviceAccountAnnotations "azure.workload.identity/client-id" }}
 {{- $_ := set $options.podLabels "azure.workload.identity/use" "true" }}
 {{- end }}
-{{- with $options.serviceAccountAnnotations }}{{/* Only a new pod gets another identity. */}}
+{{- with $options.serviceAccountAnnotations }}{{/* Restart the pods when these change: a running pod keeps its identity. */}}
 {{- $_ := set $options.podAnnotations "keelfs.io/service-account" (toJson . | sha256sum | trunc 8) }}
 {{- end }}
 {{- $implied := dict "env" list }}
@@ -53,7 +53,7 @@ hold only what is their own, and "keelfs.workload" adds the rest.
 {{- omit $options "caBundle" "proxy" | toJson }}
 {{- end }}
 
-{{/* Takes (list "FIELD" ITEMS). Gives them as JSON, and of those that agree in the field only the last: Kubernetes refuses two. */}}
+{{/* Takes (list "FIELD" ITEMS). Returns ITEMS as JSON, keeping the last item for each value of FIELD: Kubernetes rejects duplicates. */}}
 {{- define "keelfs.lastWins" -}}
 {{- $field := first . }}
 {{- $seen := dict }}
@@ -77,7 +77,7 @@ KeelFS image. A priorityClassName in POD stays.
 {{- $spec := $pod.spec }}
 {{- $labels := include "keelfs.labels" (initial .) | fromYaml }}
 {{- $_ := mergeOverwrite $pod (dict "metadata" (dict "labels" (merge $labels $options.podLabels) "annotations" $options.podAnnotations)) }}
-{{- $_ = set $spec "enableServiceLinks" false }}{{/* They would be variables that begin with KEELFS_, like the settings. */}}
+{{- $_ = set $spec "enableServiceLinks" false }}{{/* Service links would add KEELFS_* variables, which look like settings. */}}
 {{- range $.Values.image.pullSecrets }}
 {{- $_ = set $spec "imagePullSecrets" (append ($spec.imagePullSecrets | default list) (dict "name" .)) }}
 {{- end }}
@@ -130,7 +130,7 @@ any process slow, so the liveness probe waits three minutes.
 {{- end }}
 
 {{/*
-Takes (list . "COMPONENT"). Gives the Deployment, StatefulSet or DaemonSet that the template "keelfs.COMPONENT" describes, with
+Takes (list . "COMPONENT"). Returns the Deployment, StatefulSet or DaemonSet that the template "keelfs.COMPONENT" describes, with
 its name keelfs-COMPONENT, its labels, its selector, its probes and its pods' options.
 */}}
 {{- define "keelfs.workload" -}}
@@ -146,7 +146,7 @@ its name keelfs-COMPONENT, its labels, its selector, its probes and its pods' op
 {{- toYaml $workload }}
 {{- end }}
 
-{{/* Takes (list . "COMPONENT"). Gives the ServiceAccount keelfs-COMPONENT. More of its fields may follow. */}}
+{{/* Takes (list . "COMPONENT"). Returns the ServiceAccount keelfs-COMPONENT. More of its fields may follow. */}}
 {{- define "keelfs.serviceAccount" -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -157,7 +157,7 @@ metadata:
   {{- end }}
 {{- end }}
 
-{{/* Gives JSON with the lists secret and persistentVolumeClaim: the names that the values give to mount pods. */}}
+{{/* Returns JSON with the lists secret and persistentVolumeClaim: the names that the values give to mount pods. */}}
 {{- define "keelfs.namedByMounts" -}}
 {{- $options := include "keelfs.options" (list . "mount") | fromJson }}
 {{- $named := dict "secret" list "persistentVolumeClaim" .Values.mount.cacheClaims }}

@@ -53,7 +53,7 @@ spec:
             {{- range concat $flags .extraArgs }}
             - {{ . }}
             {{- end }}
-          securityContext:  # the user of the socket
+          securityContext:  # run as the socket's owner
             {{- include "keelfs.restricted" $ | nindent 12 }}
           resources: {{ toJson .resources }}
           volumeMounts: [{name: socket, mountPath: /csi}]

@@ -41,7 +41,7 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 spec:
-  replicas: 1  # logins are in its memory
+  replicas: 1  # login sessions are kept in memory
   template:
     spec:
       serviceAccountName: keelfs-dashboard

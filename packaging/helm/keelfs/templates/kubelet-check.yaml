@@ -34,7 +34,7 @@ volumeMounts:
 spec:
   restartPolicy: Never
   automountServiceAccountToken: false
-  priorityClassName: ""  # the node plugin's would evict applications
+  priorityClassName: ""  # the node plugin's priority would preempt applications
   nodeSelector: {kubernetes.io/os: linux}
   containers:
     - {{- include "keelfs.kubeletCheck" . | nindent 6 }}
@@ -44,7 +44,7 @@ spec:
 
 {{- $pod := include "keelfs.checkPod" . | fromYaml }}
 {{- include "keelfs.addOptions" (list . "check" $pod) -}}
-# Checks one node before anything is installed. Not before an upgrade, which must work while all nodes are full.
+# Checks one node before installation. Upgrades skip this check, because they must work while all nodes are full.
 apiVersion: batch/v1
 kind: Job
 metadata:

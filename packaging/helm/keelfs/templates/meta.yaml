@@ -20,10 +20,10 @@ metadata:
   labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
 description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
 value: 1000000000  # the highest below the system's classes
-preemptionPolicy: Never  # or an upgrade could end applications
+preemptionPolicy: Never  # otherwise an upgrade could preempt applications
 {{- end }}
 ---
-# Any pod that is ready.
+# Routes to any ready pod.
 apiVersion: v1
 kind: Service
 metadata:
@@ -71,7 +71,7 @@ spec:
     matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
 {{- end }}
 ---
-# For the first pod, while it has an empty disk. These are no arguments, because a rolling update replaces no pod that waits.
+# Read by the first pod while its disk is empty. Arguments would not work: a rolling update does not replace a waiting pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -178,7 +178,7 @@ spec:
             {{- range $name, $port := include "keelfs.groupPorts" (list . "client" "admin" "peer" "metrics") | fromJson }}
             - {name: {{ $name }}, containerPort: {{ $port }}}
             {{- end }}
-          # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
+          # A new node counts as started once it is a voter. The command promotes it when it has caught up, unless it is one.
           # /ready covers the further Raft groups, and ignores a lost one.
           startupProbe:
             exec:

@@ -1,4 +1,4 @@
-{{- /* Who may connect to the pods. Where they connect to is not limited: the store and the API server may be anywhere. */}}
+{{- /* Restricts ingress to the pods. Egress is not restricted: the store and the API server may be anywhere. */}}
 {{- $policy := .Values.networkPolicy }}
 {{- if $policy.enabled }}
 {{- $parts := dict "matchLabels" (dict "app.kubernetes.io/name" "keelfs") }}

@@ -2,7 +2,7 @@
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" "keelfs-node" "namespace" .Release.Namespace) | toJson -}}
 {{ include "keelfs.serviceAccount" (list . "node") }}
 ---
-# Mount pods have no rights.
+# Mount pods have no API permissions.
 {{ include "keelfs.serviceAccount" (list . "mount") }}
 automountServiceAccountToken: false
 ---

@@ -25,11 +25,11 @@ apiVersion: apps/v1
 kind: DaemonSet
 spec:
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 10%}  # mounts work without it. Two pods on one node must never run at once
+    rollingUpdate: {maxUnavailable: 10%}  # mounts survive the update. Two plugin pods must never run on one node at once
   template:
     spec:
       serviceAccountName: keelfs-node
-      hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
+      hostPID: true  # the kernel reports callers' PIDs in the PID namespace of the mounting process
       nodeSelector: {kubernetes.io/os: linux}
       initContainers:
         - {{- include "keelfs.kubeletCheck" . | nindent 10 }}
@@ -73,7 +73,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $plugin }}/csi.sock
-            - --timeout=30s  # a busy node misses the default of 1s
+            - --timeout=30s  # the default of 1s is too short on a busy node
             {{- range .extraArgs }}
             - {{ . }}
             {{- end }}

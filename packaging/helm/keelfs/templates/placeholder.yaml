@@ -1,6 +1,6 @@
 {{- range $name, $value := dict "mount" 1000000000 "placeholder" 999999999 }}
 ---
-# These pods get the next free slot of their node before any application, and end none.
+# These pods get their node's next free slot before any application, but never preempt one.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:

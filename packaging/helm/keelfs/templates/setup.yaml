@@ -2,7 +2,7 @@
 {{- $ := first . }}
 spec:
   serviceAccountName: keelfs-setup
-  priorityClassName: ""  # that of the metadata pods would evict applications
+  priorityClassName: ""  # the metadata pods' priority would preempt applications
   restartPolicy: OnFailure
   containers:
     - name: setup
@@ -76,7 +76,7 @@ subjects:
   (print "--backups=" (int $volume.backups))
   (print "--backup-store=" (include "keelfs.backupStore" .))
   (print "--restore=" .Values.backup.restore)) }}
-# Certificates, the first volume, the driver's grant and the backups. A Job cannot be changed, so other values give another name.
+# Sets up certificates, the first volume, the driver's grant and backups. Jobs are immutable, so the name hashes the spec.
 apiVersion: batch/v1
 kind: Job
 metadata:

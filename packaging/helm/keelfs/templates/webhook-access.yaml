@@ -12,7 +12,7 @@ rules:
   - {apiGroups: [""], resources: [limitranges], verbs: [list]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get, list]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
-  # Not patch, whose answer would show any Secret. The policy below limits these two.
+  # `patch` is omitted, because its response would reveal any Secret. The policy below restricts these two verbs.
   - {apiGroups: [""], resources: [secrets], verbs: [create, update]}
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
