@@ -328,7 +328,7 @@ class Directory(_message.Message):
     persistent_volume: _builtins.str
     """The Kubernetes PersistentVolume to which it belongs, if any."""
     claim: _builtins.str
-    """NAMESPACE/NAME of the claim for which that was created, if known."""
+    """NAMESPACE/NAME of the claim for which that volume was created, if known."""
     def __init__(
         self,
         *,

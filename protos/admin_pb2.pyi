@@ -113,7 +113,7 @@ class Volume(_message.Message):
     group: _builtins.int
     """Its Raft group, or 0 in a cluster with only one."""
     outdated: _builtins.bool
-    """Whether its Raft group was restored, and its name now leads to another group."""
+    """Whether its Raft group was restored, and its name now resolves to another group."""
     moves: _builtins.int
     """How often it has moved to another Raft group."""
     owner: _builtins.str
@@ -1170,7 +1170,7 @@ class RemoveTreeRequest(_message.Message):
     path: _builtins.bytes
     """The path of the file or directory."""
     ino: _builtins.int
-    """If not 0, fail with ESTALE unless the path leads to this inode."""
+    """If not 0, fail with ESTALE unless the path resolves to this inode."""
     skip_trash: _builtins.bool
     """Bypass the trash."""
     uid: _builtins.int

@@ -1513,7 +1513,7 @@ class ReportRequest(_message.Message):
     now_ns: _builtins.int
     """The time of that record."""
     node: _builtins.str
-    """The identity of the mirror's node. Only administrators and read-write mirrors may name another than their own."""
+    """The identity of the mirror's node. Only administrators and read-write mirrors may name an identity other than their own."""
     source_cluster: _builtins.str
     """The ID of the source, if the report goes to another mirror, which passes it on."""
     through: _builtins.str

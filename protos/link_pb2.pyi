@@ -93,7 +93,7 @@ class LinkItem(_message.Message):
 
     @_builtins.property
     def share(self) -> Global___Share:
-        """Asks for what a read needs."""
+        """Requests the shared leases and acknowledgements that a read needs."""
 
     @_builtins.property
     def acknowledged(self) -> Global___Acknowledgement:
@@ -113,7 +113,7 @@ class LinkItem(_message.Message):
 
     @_builtins.property
     def alive(self) -> Global___Numbers:
-        """Sessions from whose mounts the proxy has heard."""
+        """Sessions whose mounts have contacted the proxy."""
 
     @_builtins.property
     def shared(self) -> Global___Shared:
@@ -217,7 +217,7 @@ class Open(_message.Message):
     insecure: _builtins.bool
     """It has connected without TLS."""
     node: _builtins.str
-    """The proxy's name, for people."""
+    """The proxy's name, for display."""
     @_builtins.property
     def certificate(self) -> Global___Certificate:
         """Its certificate, if it has shown one."""
@@ -275,7 +275,7 @@ Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
 
 @_typing.final
 class Share(_message.Message):
-    """Asks the leader to answer when the proxy may answer a read."""
+    """Asks the leader for permission to serve a read. The reply waits until that is safe."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -304,7 +304,7 @@ class Attach(_message.Message):
     new_secret: _builtins.bytes
     """The secret of a new session: 32 random bytes. A retry with the same bytes gets the same session."""
     client: _builtins.str
-    """A description for people: the host, the mount point and the process ID."""
+    """A human-readable description: the host, the mount point and the process ID."""
     token: _builtins.str
     """A token that applies instead of the connection's certificate (docs/concepts/grants.md)."""
     consistency: Global___Consistency.ValueType
@@ -537,7 +537,7 @@ class Attached(_message.Message):
     grant_json: _builtins.str
     """What this stream may do (keelfs/core/access/grant.py)."""
     ttl_ms: _builtins.int
-    """The session expires after this much silence."""
+    """The session expires if the client sends nothing for this long."""
     leased_until: _builtins.int
     """The version of the session's last change under a lease that was not late."""
     cached_opens: _builtins.bool
@@ -685,7 +685,7 @@ class End(_message.Message):
         NOT_FOUND: End._Code.ValueType  # 5
         """Something that the client has named does not exist."""
         PERMISSION_DENIED: End._Code.ValueType  # 7
-        """The client lacks the right."""
+        """The client lacks permission."""
         RESOURCE_EXHAUSTED: End._Code.ValueType  # 8
         """A limit was reached."""
         ABORTED: End._Code.ValueType  # 10
@@ -703,7 +703,7 @@ class End(_message.Message):
     NOT_FOUND: End.Code.ValueType  # 5
     """Something that the client has named does not exist."""
     PERMISSION_DENIED: End.Code.ValueType  # 7
-    """The client lacks the right."""
+    """The client lacks permission."""
     RESOURCE_EXHAUSTED: End.Code.ValueType  # 8
     """A limit was reached."""
     ABORTED: End.Code.ValueType  # 10
@@ -723,9 +723,9 @@ class End(_message.Message):
     code: Global___End.Code.ValueType
     """The class of the reason."""
     reason: _builtins.str
-    """The reason for programs, such as "not-leader"."""
+    """The machine-readable reason, such as "not-leader"."""
     detail: _builtins.str
-    """An explanation for people."""
+    """A human-readable explanation."""
     errno: _builtins.int
     """An errno(3) value, if one fits."""
     leader: _builtins.str
@@ -821,7 +821,7 @@ class OwnerCheck(_message.Message):
     uid: _builtins.int
     """The change fails with EPERM unless the inode still has this owner."""
     gid: _builtins.int
-    """The same for the inode's group."""
+    """The change fails with EPERM unless the inode still has this group."""
     clears_setgid: _builtins.bool
     """The caller may not set or keep the setgid bit."""
     def __init__(
@@ -1105,7 +1105,7 @@ class Request(_message.Message):
 
     @_builtins.property
     def admin_call(self) -> Global___AdminCall:
-        """Makes an admin call that reads about files."""
+        """Makes a read-only admin call about files."""
 
     @_builtins.property
     def create(self) -> Global___Create:
@@ -2796,7 +2796,7 @@ Global___ListChanged: _TypeAlias = ListChanged  # noqa: Y015
 
 @_typing.final
 class AdminCall(_message.Message):
-    """Makes an admin call that reads about files. Returns one encoded reply in `data`, or `eof`."""
+    """Makes a read-only admin call about files. Returns one encoded reply in `data`, or `eof`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3206,7 +3206,7 @@ class SetAttr(_message.Message):
     atime_s: _builtins.int
     """The seconds of an access time before 1677 or after 2262, otherwise 0 (protos/wide_times.py)."""
     mtime_s: _builtins.int
-    """The same for the modification time."""
+    """Likewise, the seconds of a modification time outside that range."""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """The caller."""
@@ -4409,7 +4409,7 @@ class Response(_message.Message):
     errno: _builtins.int
     """0 for success. Otherwise an errno(3) value, and only `detail` is set besides."""
     detail: _builtins.str
-    """An explanation of the error for people."""
+    """A human-readable explanation of the error."""
     attr: _builtins.bytes
     """The attributes of the inode that the request concerns."""
     parent_attr: _builtins.bytes
@@ -4492,7 +4492,7 @@ class Response(_message.Message):
 
     @_builtins.property
     def owners(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """For each slice that several chunks hold, their number."""
+        """For each shared slice, the number of chunks that hold it."""
 
     @_builtins.property
     def classes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
@@ -4885,7 +4885,7 @@ Global___PendingDeletion: _TypeAlias = PendingDeletion  # noqa: Y015
 
 @_typing.final
 class Notification(_message.Message):
-    """Something that the server sends without a request."""
+    """An unsolicited message from the server."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -5034,7 +5034,7 @@ class WatchEnded(_message.Message):
     ino: _builtins.int
     """The inode."""
     entries: _builtins.bool
-    """So may the entries of this directory, and their inodes."""
+    """This directory's entries and their inodes may also change without notice."""
     def __init__(
         self,
         *,
@@ -5222,7 +5222,7 @@ class QuotaWanted(_message.Message):
 
     POOL_FIELD_NUMBER: _builtins.int
     pool: _builtins.int
-    """The pool that is short."""
+    """The pool that is running out of quota."""
     def __init__(
         self,
         *,

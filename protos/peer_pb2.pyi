@@ -201,9 +201,9 @@ class Hello(_message.Message):
     peer: _builtins.str
     """Its current address for other nodes, or empty if it does not know it."""
     client: _builtins.str
-    """The same for clients."""
+    """Its current address for clients, or empty if unknown."""
     admin: _builtins.str
-    """The same for administration."""
+    """Its current address for administration, or empty if unknown."""
     def __init__(
         self,
         *,
@@ -239,9 +239,9 @@ class Refusal(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """The reason for programs."""
+    """The machine-readable reason."""
     detail: _builtins.str
-    """An explanation for people."""
+    """A human-readable explanation."""
     def __init__(
         self,
         *,

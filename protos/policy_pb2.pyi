@@ -35,7 +35,7 @@ class SetPolicyRequest(_message.Message):
     policy: _builtins.str
     """The text of the policy. Empty removes it."""
     ino: _builtins.int
-    """If not 0, the path must lead to this inode."""
+    """If not 0, the path must resolve to this inode."""
     def __init__(
         self,
         *,

@@ -162,7 +162,7 @@ class Item(_message.Message):
 
     @_builtins.property
     def drop_clone(self) -> Global___DropClone:
-        """Discards a clone that has not got a name."""
+        """Discards a clone that has no name yet."""
 
     @_builtins.property
     def create_volume(self) -> Global___CreateVolume:
@@ -278,7 +278,7 @@ class Item(_message.Message):
 
     @_builtins.property
     def join_catalog(self) -> Global___JoinCatalog:
-        """Makes this state that of a further Raft group."""
+        """Initializes this state for an additional Raft group."""
 
     @_builtins.property
     def leave_volume(self) -> Global___LeaveVolume:
@@ -376,7 +376,7 @@ class OpenSession(_message.Message):
     secret: _builtins.bytes
     """What the server checks when a client resumes the session."""
     client: _builtins.str
-    """A description of the client for people."""
+    """A human-readable description of the client."""
     root: _builtins.int
     """The session's root directory."""
     identity: _builtins.str
@@ -830,7 +830,7 @@ Global___CloneChunk: _TypeAlias = CloneChunk  # noqa: Y015
 
 @_typing.final
 class DropClone(_message.Message):
-    """Discards a clone that has not got a name."""
+    """Discards a clone that has no name yet."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1954,7 +1954,7 @@ class SetGroup(_message.Message):
     number: _builtins.int
     """The number of the group."""
     founder: _builtins.str
-    """The incarnation of the one node that may found the group."""
+    """The incarnation of the one node that may bootstrap the group."""
     draining: _builtins.bool
     """The group takes no new volumes."""
     @_builtins.property
@@ -2044,7 +2044,7 @@ Global___SetPlace: _TypeAlias = SetPlace  # noqa: Y015
 
 @_typing.final
 class JoinCatalog(_message.Message):
-    """Makes this state that of a further Raft group."""
+    """Initializes this state for an additional Raft group."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
