@@ -149,9 +149,8 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
             # The archive's record may have been lost. Writing it also makes read-only credentials fail now, and not after the
             # replay.
             archive.create()
-            replays[group] = stack.enter_context(
-                ArchiveReplay(archive, RecoveryTarget(group, None, options.until_ns), directory, progress)
-            )
+            target = RecoveryTarget(group, None, options.until_ns)
+            replays[group] = stack.enter_context(ArchiveReplay(archive, target, directory, progress))
             try:
                 replays[group].run()
             except LogEndsEarly as damage:
@@ -179,12 +178,8 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
             for group, replay in replays.items()
         }
         if not options.force:
-            _require_stopped(
-                options,
-                list(replays.values()),
-                [volume_data for group_data in data.values() for volume_data in group_data],
-                stores,
-            )
+            all_data = [volume_data for group_data in data.values() for volume_data in group_data]
+            _require_stopped(options, list(replays.values()), all_data, stores)
         for group, replay in replays.items():
             changes = _changes(source, replay, data[group])
             if options.until_ns:
@@ -210,13 +205,18 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
     for group in further.left_out:
         keep_end(archive, group)
         report.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
+    _finish_directories(options, directories)
+    return report
+
+
+def _finish_directories(options: ClusterRestoreOptions, directories: dict[int, Path]) -> None:
+    """Mark the data directories of the restored Raft groups as complete."""
     for group in sorted(directories, reverse=True):  # finish the first group last, because the server starts from it
         node = options.node and group_directory.settings(options.node, group)
         if group == FIRST:  # the directory may be copied before its first start
             with translating_errors(directories[group]):
                 copy_guard.protect(directories[group])
         node_directory.finish_restore(directories[group], node)
-    return report
 
 
 def _check_data(replay: ArchiveReplay, data: Sequence[_VolumeData], progress: Progress, report: RestoredCluster) -> None:

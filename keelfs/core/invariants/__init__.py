@@ -74,7 +74,7 @@ RULES: Final[dict[int, str]] = {
     36: "A slice number is allocated once, in ascending ranges, to an open session (0 = the service). "
     "Pages of used numbers belong to such a range.",
     38: "An unfinished clone has a root without a parent, in an existing volume, and reserved numbers of its own.",
-    40: "No mirror of this cluster has reported an index or a time after the newest entry.",
+    40: "No mirror of this cluster has reported a time after the newest entry.",
     41: "A cluster that replaced this one did so in a later epoch than this one's own.",
     44: "No volume is in quarantine.",
     48: "Removal records agree with their inodes, and budgets and their queues with the records.",

@@ -154,7 +154,7 @@ async def locked_files(scene: Scene) -> Operation:
 
 
 async def chunk_maps(scene: Scene) -> Operation:
-    scene.lower(committed, _KNOWN_MAX=BOUND)
+    scene.lower(committed, _MAPS_MAX=BOUND)
     scene.fill()
     data = committed.CommittedData(await scene.stat(0), MetaSliceService(scene.meta))
     return lambda chunk: data.load(chunk, chunk)
